@@ -24,6 +24,8 @@ def is_of_program(module: str | None) -> bool:
     if module == "__main__" or module.partition(".")[0] in _own_packages:
         return True
     file = getattr(sys.modules.get(module), "__file__", None) or ""
+    if file and not os.path.isabs(file) and "." in module:  # `torch.ops` names a file that does not exist
+        return is_of_program(module.rpartition(".")[0])
     return bool(file) and module[:9] != "taskgraph" and not _is_library(file)
 
 
