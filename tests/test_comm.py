@@ -2,145 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
-import queue
-import random
 import subprocess
 import sys
 import textwrap
-from collections import deque
-from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.collectives import Join, in_pieces, joins, tree
 from taskgraph.loop.grid import balanced
 from taskgraph.loop.requests import Request
-
-
-def in_order(tasks: range) -> str:
-    """Return how the tree combines the values of some tasks."""
-    if len(tasks) == 1:
-        return str(tasks[0])
-    half = 1 << (len(tasks) - 1).bit_length() - 1
-    return f"({in_order(tasks[:half])}{in_order(tasks[half:])})"
-
-
-class Processes:
-    """Processes that follow their trees. Each message waits until it is heard."""
-
-    def __init__(self, ranks: list[int]) -> None:
-        firsts = {}
-        self.leaders = [firsts.setdefault(rank, task) for task, rank in enumerate(ranks)]
-        self.channels = {pair: deque() for pair in itertools.product(set(self.leaders), repeat=2)}
-        self.sent = 0
-
-    def say(self, own, to, value):
-        for other in to:
-            self.sent += 1
-            self.channels[own, other].append(value)
-
-    def combine(self, own, node):
-        """Do what `NativeComm.combined` does. Yield while a message is missing."""
-        if not isinstance(node, Join):
-            return str(node)
-        left = None if node.left is None else (yield from self.combine(own, node.left))
-        right = None if node.right is None else (yield from self.combine(own, node.right))
-        if node.left is None:
-            self.say(own, node.right_to, right)
-            left = yield from self.hear(node.source, own)
-            self.say(own, node.left_to, left)
-        else:
-            self.say(own, node.left_to, left)
-            if node.right is None:
-                right = yield from self.hear(node.source, own)
-            self.say(own, node.right_to, right)
-        return f"({left}{right})"
-
-    def hear(self, source, own):
-        while not self.channels[source, own]:
-            yield
-        return self.channels[source, own].popleft()
-
-    def run(self):
-        found = {}
-
-        def process(own):
-            found[own] = yield from self.combine(own, joins(self.leaders, own))
-
-        running = [process(own) for own in set(self.leaders)]
-        for _ in range(1000):
-            running = [one for one in running if next(one, "done") != "done"]
-        assert not running, "processes wait for each other"
-        assert not any(self.channels.values()), "a message was not heard"
-        return set(found.values())
-
-
-@pytest.mark.parametrize("tasks", [1, 2, 3, 4, 5, 7, 8, 9, 16, 21])
-def test_wherever_the_tasks_run_every_process_combines_in_the_same_order(tasks):
-    draw = random.Random(tasks)
-    for processes in (1, 2, 3, tasks):
-        for _ in range(20):
-            assert Processes([draw.randrange(processes) for _ in range(tasks)]).run() == {in_order(range(tasks))}
-
-
-def test_tasks_of_one_process_combine_before_anything_travels():
-    by_process = Processes([0, 0, 0, 0, 1, 1, 1, 1])
-    by_process.run()
-    assert by_process.sent == 2
-
-
-class Pieces:
-    """Tasks that reduce a long array, each in a thread of its own. `crossing` counts the items sent between hosts."""
-
-    def __init__(self, ranks: list[int], hosts: list[int]) -> None:
-        self.ranks = ranks
-        self.hosts = hosts
-        self.size = len(ranks)
-        self.wires = {pair: queue.Queue() for pair in itertools.product(range(self.size), repeat=2)}
-        self.crossing = 0
-
-    def reduce(self, own: int, items: int) -> set[str]:
-        """Return how the items of the result were combined."""
-
-        def say(tag, to, value):
-            self.crossing += len(value) * (self.hosts[own] != self.hosts[to])
-            self.wires[own, to].put(value.copy())
-
-        member = SimpleNamespace(
-            rank=own, size=self.size, _say=say, _hear=lambda tag, source: self.wires[source, own].get(timeout=20)
-        )
-        place = tree(self.ranks, self.hosts, range(self.size), own)
-        combined = in_pieces(member, 0, np.full(items, str(own), object), lambda a, b: "(" + a + b + ")", place)
-        assert len(combined) == items
-        return set(combined)
-
-    def run(self, items: int) -> set[str]:
-        with ThreadPoolExecutor(self.size) as threads:
-            found = set().union(*threads.map(self.reduce, range(self.size), [items] * self.size))
-        assert all(wire.empty() for wire in self.wires.values()), "a message was not heard"
-        return found
-
-
-@pytest.mark.parametrize("tasks", [3, 4, 8, 13])
-def test_pieces_are_combined_in_the_order_of_the_tree_wherever_the_tasks_run(tasks):
-    draw = random.Random(tasks)
-    for _ in range(30):
-        host_of = [draw.randrange(3) for _ in range(tasks)]  # of each process
-        ranks = [draw.randrange(tasks) for _ in range(tasks)]
-        assert Pieces(ranks, [host_of[rank] for rank in ranks]).run(items=17) == {in_order(range(tasks))}
-
-
-def test_between_hosts_a_long_array_travels_once_however_many_processes_they_have():
-    for processes in (1, 2, 4):
-        hosts = [0] * processes + [1] * processes
-        pieces = Pieces(list(range(2 * processes)), hosts)
-        pieces.run(items=1000)
-        assert pieces.crossing == 2 * 1000, "each host sends half of its sum, and half of the result"
-
 
 REDUCTIONS = """
     import hashlib
@@ -497,3 +368,75 @@ def wrong_arguments(comm, call):
 def test_a_wrong_argument_is_named(call, message):
     with pytest.raises(tg.UsageError, match=message):
         tg.run(wrong_arguments, args=(call,), tasks=2, progress="off")
+
+
+def splits_in_each_step(comm):
+    kept, total = comm.Dup(), 0
+    for step in comm.steps(9000):
+        part = comm.Split(step % 2)
+        total += part.allreduce(1) + kept.allreduce(1)
+        part.Free()
+    return total
+
+
+def test_a_program_may_make_any_number_of_communicators_if_it_frees_them():
+    assert tg.run(splits_in_each_step, progress="off") == 18_000
+
+
+def keeps_requests_open(comm):
+    other, found, send, later = 1 - comm.rank, [], None, []
+    for step in comm.steps(4):
+        if send is not None:
+            found.append(later[-1].recv())
+            send.wait()
+        later.append(comm.Dup())
+        if step:
+            later[0].send("unread", other)
+        send = later[-1].issend(step, other)
+    return found
+
+
+def test_synchronous_sends_and_new_communicators_last_across_boundaries():
+    assert tg.run(keeps_requests_open, tasks=2, progress="off", rehearse=1) == [0, 1, 2]
+
+
+def many_synchronous_sends(comm):
+    for _ in comm.steps(3):
+        receives = [comm.irecv() for _ in range(2000)]
+        Request.waitall([comm.issend(number, 1 - comm.rank) for number in range(2000)])
+        found = Request.waitall(receives)
+    return found
+
+
+def test_two_ranks_may_owe_each_other_more_acknowledgments_than_may_be_on_the_way():
+    assert tg.testing.run(many_synchronous_sends, ranks=2) == list(range(2000))
+
+
+def has_a_buffer_called_recv(comm):
+    own = comm.state(send=np.ones(1), recv=np.zeros(1), other=1 - comm.rank, got=[])
+    for _ in comm.steps(6 if comm.rank else 0):
+        comm.Sendrecv(own.send, own.other, recvbuf=own.recv)
+        own.send += 1
+    for step in comm.steps(0 if comm.rank else 12):
+        if step % 2:
+            comm.Sendrecv(own.send, own.other, recvbuf=own.recv)
+            own.got.append(own.recv[0])
+    return own.got
+
+
+def test_a_step_that_has_sent_does_not_begin_again_whatever_its_variables_are_called():
+    assert tg.run(has_a_buffer_called_recv, tasks=2, progress="off", rehearse=1) == [1, 2, 3, 4, 5, 6]
+
+
+def draws(comm):
+    own, other = comm.state(drawn=[comm.rng.random()]), comm.Dup()
+    for _ in comm.steps(3):
+        own.drawn += [comm.rng.random(), other.rng.random()]
+        other = comm.Dup()
+    return comm.allreduce(own.drawn)
+
+
+def test_each_task_has_a_generator_that_follows_from_the_seed_and_survives():
+    found = tg.run(draws, tasks=2, progress="off")
+    assert len(set(found)) == 14
+    assert found == tg.run(draws, tasks=2, progress="off", rehearse=1) != tg.run(draws, tasks=2, progress="off", seed=5)

@@ -203,3 +203,40 @@ def keeps_its_workers(comm):
 def test_it_is_refused(program, why):
     with pytest.raises(tg.UsageError, match=why):
         tg.run(program, progress="off", rehearse=1)
+
+
+def uses_tensors_as_buffers(comm):
+    total, edge, request = torch.ones(2), torch.zeros(2, 2), None
+    for _ in comm.steps(4):
+        if request is not None:
+            request.Wait()
+        comm.Allreduce(total + edge[1], total)
+        request = comm.Irecv(edge[1], 1 - comm.rank)
+        comm.Send(total, 1 - comm.rank)
+    return total.tolist()
+
+
+@pytest.mark.parametrize("rehearse", [0, 1])
+def test_a_tensor_is_a_buffer_also_for_a_receive_that_stays_open(rehearse):
+    assert tg.run(uses_tensors_as_buffers, tasks=2, progress="off", rehearse=rehearse) == [128.0, 128.0]
+
+
+IMPORTS_LATE = """
+    import taskgraph as tg
+
+    def draws(comm):
+        import torch
+
+        torch.manual_seed(comm.rank)
+        total = torch.rand(1)
+        for _ in comm.steps(3):
+            total += comm.allreduce(torch.rand(1))
+        return total.item()
+
+    print(tg.run(draws, tasks=2, progress="off", rehearse=1) == tg.run(draws, tasks=2, progress="off"))
+"""
+
+
+def test_the_function_may_be_the_first_to_import_torch(mpirun):
+    done = mpirun.run(IMPORTS_LATE, ranks=1, timeout_s=120)
+    assert done.stdout == "True\n", done

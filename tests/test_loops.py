@@ -622,7 +622,9 @@ def other_collectives(comm):
 
 
 def test_a_deadlock_names_who_waits_for_whom_and_where():
-    with pytest.raises(tg.GraphError, match=r"task 0 waits for a value of task 1 in line \d+ of test_loops.py; task 1"):
+    with pytest.raises(
+        tg.GraphError, match=r"task 0 waits for task 1 in line \d+ of test_loops.py, at `.*recv.*`; task 1"
+    ):
         tg.run(both_receive_first, tasks=2, progress="off")
 
 
@@ -659,7 +661,7 @@ def test_under_mpi_a_deadlock_names_awaited_tasks_that_have_ended(mpirun):
     done = mpirun.run(LEAVES_EARLY, ranks=2, ulfm=True)
     assert re.search(
         r"^taskgraph: rank 0, task 0: no task can go on: .*"
-        r"task 0 waits for a value of task 1 in line \d+ of \S+ in step 3; task 1 has ended \(status 1\)",
+        r"task 0 waits for task 1 in line \d+ of \S+ in step 3, at `.*`; task 1 has ended \(status 1\)",
         done.stderr,
         re.MULTILINE,
     )
@@ -670,7 +672,7 @@ def test_a_task_without_steps_is_named_because_no_state_is_saved(monkeypatch, ca
     found = tg.run(only_the_master_has_steps, tasks=2, progress="off", rehearse=1)
     assert found == [step**2 for step in range(STEPS)]
     (record,) = caplog.records
-    assert "task 1 waits for a value of task 0 in line" in record.message
+    assert "task 1 waits for task 0 in line" in record.message
     assert "Use comm.steps there too" in record.message
 
 
@@ -784,7 +786,7 @@ def test_a_derived_datatype_selects_what_is_sent_and_received(mpirun):
 def test_a_collective_refuses_a_derived_datatype(mpirun):
     done = mpirun.run(DERIVED, ranks=1, args=["refused"])
     assert done.status != 0
-    assert "sendbuf has a derived datatype, which only Send, Recv and their variants take" in done.stderr
+    assert "sendbuf has a derived datatype, which only Bcast, Send, Recv and their variants take" in done.stderr
 
 
 RETURNS = """

@@ -68,7 +68,10 @@ def run(messenger):
     scheduler = Scheduler(messenger)
     scheduler.join(
         SimpleNamespace(
-            id=1, thread=SimpleNamespace(is_done=True), waits_for_boundary=False, mailbox=SimpleNamespace(steps=0)
+            id=1,
+            thread=SimpleNamespace(is_done=True),
+            waits_for_boundary=False,
+            mailbox=SimpleNamespace(steps=0, unread_collective=None),
         ),
         0,
     )
@@ -106,7 +109,7 @@ def test_a_task_whose_value_comes_at_once_does_not_pause_although_there_is_a_pro
         waits_for_boundary=False,
         directory=None,
     )
-    task.mailbox = SimpleNamespace(has_news=True, steps=0)
+    task.mailbox = SimpleNamespace(unread_collective=None, has_news=True, steps=0)
     task.random, task.figures, task.streams = generators.take(), figures.take(), (sys.stdout, sys.stderr)
     scheduler = Scheduler(messenger)
     scheduler.join(task, 0)
@@ -131,7 +134,7 @@ def test_the_work_of_other_tasks_of_the_rank_is_no_cost_of_a_boundary(monkeypatc
         task = SimpleNamespace(id=number, waits_for_boundary=False, take_state=lambda: True, directory=None)
         task.take_variables = lambda: None
         task.thread = SimpleNamespace(is_done=False, resume=run_a_step, pause=lambda: None)
-        task.mailbox = SimpleNamespace(has_news=True, steps=0)
+        task.mailbox = SimpleNamespace(unread_collective=None, has_news=True, steps=0)
         task.random, task.figures, task.streams = generators.take(), figures.take(), (sys.stdout, sys.stderr)
         return task
 

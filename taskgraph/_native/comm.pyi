@@ -3,6 +3,9 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
+from numpy.typing import NDArray
+from typing_extensions import disjoint_base
+
 from taskgraph._native.mailbox import Mailbox
 from taskgraph.ids import TaskId
 
@@ -14,6 +17,15 @@ class _Services(Protocol):
     @property
     def repeats(self) -> bool: ...
     def once(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
+
+@disjoint_base
+class Placeholder:
+    """Travels along the tree of a collective in place of a long value, which takes another way."""
+
+    def __init__(self, form: Any = None) -> None: ...
+    @property
+    def form(self) -> Any:
+        """Shape and dtype of an array, or None."""
 
 class NativeComm:
     """The place of one task in a communicator.
@@ -31,8 +43,9 @@ class NativeComm:
         Number of the communicator. Its values are received only by calls of the same communicator.
     """
 
-    __slots__ = ("_calls",)
+    __slots__ = ("_calls", "_is_freed")
 
+    _is_freed: bool
     _calls: int
     """Number of collectives so far. It is part of the program's state."""
 
@@ -56,6 +69,18 @@ class NativeComm:
     @property
     def _context(self) -> int:
         """Number of the communicator."""
+
+    def _task(self, rank: Any, argument: str) -> int:
+        """Return the number in the job of the task at a rank, `ANY` or `NOBODY`."""
+
+    def _as_array(self, buffer: Any, argument: str) -> NDArray[Any]:
+        """Return what a buffer argument contains as an array."""
+
+    def _as_target(self, buffer: Any, argument: str) -> NDArray[Any]:
+        """Return an array for `_fill`."""
+
+    def _fill(self, into: NDArray[Any], value: object, source: int) -> None:
+        """Copy what a task has sent into a buffer."""
 
     def send(self, obj: object, dest: int, tag: int = 0) -> None:
         """Send a copy of an object. You may change the object afterwards."""
@@ -98,6 +123,9 @@ class NativeComm:
 
     def Allreduce(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of all tasks, element by element, into `recvbuf` of each task."""
+
+    def _numbered(self, tag: int) -> int:
+        """Return the tag for the next call of a collective: its description, and the low bits of its number."""
 
     def _together(self, tag: int, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
         """Combine the values of all tasks, in the order of the tree. Return the result on all tasks.

@@ -5,23 +5,46 @@ that are plain numbers, and contiguous arrays. Any other argument goes to a meth
 """
 
 from libc.stdint cimport int64_t
-from libc.string cimport memcpy
+from libc.string cimport memmove
 cimport numpy as cnp
 from numpy cimport ndarray
 
-from taskgraph._native.mailbox cimport TaskMessage, Mailbox
+from taskgraph._native.mailbox cimport COLLECTIVES, Mailbox, TaskMessage
 from taskgraph._native.message cimport is_plain
 
+import operator
+
 import numpy as np
+
+from taskgraph.errors import UsageError
 
 cnp.import_array()
 
 cdef object add = np.add
+cdef object plus = operator.add
 
 cdef enum:
     ANY = -1                    # any source, any tag
     NOBODY = -2                 # MPI.PROC_NULL
     LONG_BYTES = 1 << 16        # from this size on, more than two processes reduce an array in pieces
+    MOST_KNOWN = 32             # operations and datatypes that a communicator remembers
+
+
+cdef class Placeholder:
+    """Travels along the tree of a collective in place of a long value, which takes another way.
+
+    Attributes
+    ----------
+    form
+        Shape and dtype of an array, or None.
+    """
+    cdef readonly object form
+
+    def __init__(self, form=None):
+        self.form = form
+
+    def __reduce__(self):
+        return Placeholder, (self.form,)
 
 
 cdef class NativeComm:
@@ -47,29 +70,73 @@ cdef class NativeComm:
     cdef Mailbox box
     cdef bint is_whole          # each task has its own number as its rank
     cdef public int64_t _calls  # number of collectives so far: part of the program's state, as `__slots__` says
+    cdef public bint _is_freed
     # The attributes of the subclass are part of it too. These are not:
     cdef object tree            # `taskgraph.loop.collectives.Tree`
-    cdef object last_op         # operation of the last reduction
-    cdef object last_call       # what `_reduction` has returned for it
-    cdef bint has_last
+    cdef dict reductions        # id of an operation -> the operation, and what `_reduction` has returned for it
+    cdef dict dtypes            # id of a datatype -> the datatype, and what `_dtype_of` has returned for it
+    cdef tuple sums             # what `_reduction` has returned for the default operation
+    cdef object in_place        # MPI.IN_PLACE, once the program has used it
 
-    __slots__ = ("_calls",)
+    __slots__ = ("_calls", "_is_freed")
 
     def __init__(self, services, group, int rank, int context):
         self._services, self._group, self.rank, self._context = services, group, rank, context
         self.size = len(group)
         self.is_whole = isinstance(group, range)
         self.box = services.mailbox
+        self.reductions, self.dtypes = {}, {}
+        self.sums = self._reduction(None)
 
     # ---- arguments ----
+
+    cdef int check_freed(self) except -1:
+        if self._is_freed:
+            raise UsageError("this communicator was used after its Free: call Free when it is no longer needed")
+        return 0
+
+    def _task(self, rank, str argument):
+        """Return the number in the job of the task at a rank, `ANY` or `NOBODY`."""
+        return self.task_at(rank, argument)
+
+    cdef ndarray simple(self, object buffer):
+        """Return the array of a buffer such as ``array`` or ``[array, MPI.DOUBLE]``. None: Python has to read it."""
+        cdef tuple known
+        if is_simple(buffer):
+            return buffer
+        if (type(buffer) is not list and type(buffer) is not tuple) or len(buffer) != 2 or not is_simple(buffer[0]):
+            return None
+        array, datatype = buffer
+        known = self.dtypes.get(<size_t><void*>datatype)
+        if known is None:
+            known = remembered(self.dtypes, datatype, self._dtype_of(datatype))
+        return array if <object>cnp.PyArray_DESCR(<ndarray>array) is known[1] else None
+
+    cpdef ndarray _as_array(self, buffer, str argument):
+        """Return what a buffer argument contains as an array."""
+        cdef ndarray array = self.simple(buffer)
+        return np.asarray(self._read_buffer(buffer, argument)) if array is None else array
+
+    cpdef ndarray _as_target(self, buffer, str argument):
+        """Return an array for `_fill`."""
+        cdef ndarray array = self.simple(buffer)
+        return self._read_buffer(buffer, argument) if array is None else array
+
+    cpdef _fill(self, ndarray into, value, int source):
+        """Copy what a task has sent into a buffer."""
+        if type(into) is not ndarray or not copied_into(into, value):
+            self._fill_buffer(into, value, source)
 
     cdef int task_at(self, object rank, str argument) except -3:
         """Return the task at a rank, `ANY` or `NOBODY`."""
         cdef long number
+        self.check_freed()
         if type(rank) is int:
             number = rank
             if 0 <= number < self.size:
                 return number if self.is_whole else self._group[number]
+        if rank is None and argument == "source":
+            return ANY
         return self._special_rank(rank, argument)
 
     cdef int tag_from(self, object tag, bint is_receive) except -3:
@@ -94,7 +161,7 @@ cdef class NativeComm:
 
     cdef TaskMessage get(self, object source, object tag):
         """Return the next value that fits, or None if the source is `MPI.PROC_NULL`."""
-        cdef int task = ANY if source is None else self.task_at(source, "source")
+        cdef int task = self.task_at(source, "source")
         cdef int number = ANY if tag is None else self.tag_from(tag, True)
         if task == NOBODY:
             return None
@@ -127,7 +194,7 @@ cdef class NativeComm:
         cdef ndarray into = buf if is_simple(buf) else self._as_target(buf, "buf")
         cdef TaskMessage message = self.get(source, tag)
         if message is not None and not (type(into) is ndarray and copied_into(into, message.value)):
-            self._fill_buffer(into, message)
+            self._fill_buffer(into, message.value, message.source)
         if status is not None:
             self._fill_status(status, message)
 
@@ -143,42 +210,71 @@ cdef class NativeComm:
         cdef tuple call = self.reduction(op)
         if call[4]:
             sendobj = self._to_combine(sendobj, op)
-        found = self._together(call[0], sendobj, call[1])
+        cdef int tag = self.numbered(call[0])
+        if self.box.is_usable() or self.size == 1:
+            found = self.reduced(tag, sendobj, call[1])
+        else:
+            found = self._services.once(self._reduced, tag, sendobj, call[1])
         return self._apart(found, sendobj) if found is sendobj else found
+
+    def _reduced(self, int tag, value, combine):
+        return self.reduced(tag, value, combine)
+
+    cdef object reduced(self, int tag, object value, object combine):
+        """Combine objects. Add them in pieces if all tasks have long arrays of one form: a first round shows that."""
+        given = value
+        if combine is plus and is_simple(value) and cnp.PyArray_ISNUMBER(<ndarray>value) and self.is_long(value):
+            given = Placeholder((value.shape, value.dtype) if value.dtype.isnative else None)
+        found = self.together(tag, given, combine, None)
+        if type(found) is not Placeholder:
+            return found
+        if (<Placeholder>found).form is None:
+            return self.together(tag, value, combine, None)
+        return self._in_pieces(tag, value, add, np.empty_like(value))
+
+    cdef bint is_long(self, ndarray array) except -1:
+        """Return whether the processes combine an array faster in pieces."""
+        return cnp.PyArray_NBYTES(array) >= LONG_BYTES and self.known_tree().processes > 2
 
     def Allreduce(self, sendbuf, recvbuf, op=None):
         """Combine the buffers of all tasks, element by element, into `recvbuf` of each task."""
-        cdef ndarray given, into
-        cdef tuple call
-        if self.box.is_usable() and is_simple(sendbuf) and is_simple(recvbuf):
-            given, into = sendbuf, recvbuf
-            call = self.reduction(op)
-            if (
-                call[3] is not None and cnp.PyArray_DESCR(given) == cnp.PyArray_DESCR(into) and is_plain(given)
-                and cnp.PyArray_SIZE(given) == cnp.PyArray_SIZE(into) and cnp.PyArray_ISWRITEABLE(into)
-                and (self.size < 3 or cnp.PyArray_NBYTES(given) < LONG_BYTES)
-            ):
-                if cnp.PyArray_NDIM(given) != 1:
-                    given = cnp.PyArray_Ravel(given, cnp.NPY_CORDER)
-                if cnp.PyArray_NDIM(into) != 1:
-                    into = cnp.PyArray_Ravel(into, cnp.NPY_CORDER)      # a view, because it is contiguous
-                self.together(call[2], given, call[3], into)
-                return
+        cdef ndarray into = self.simple(recvbuf)
+        cdef ndarray given = into if sendbuf is self.in_place else self.simple(sendbuf)
+        cdef tuple call = self.reduction(op)
+        if (
+            self.box.is_usable() and given is not None and into is not None and call[3] is not None
+            and are_alike(given, into) and is_plain(given) and cnp.PyArray_ISWRITEABLE(into) and not self.is_long(given)
+        ):
+            if cnp.PyArray_NDIM(given) != 1:
+                given = cnp.PyArray_Ravel(given, cnp.NPY_CORDER)
+            if cnp.PyArray_NDIM(into) != 1:
+                into = cnp.PyArray_Ravel(into, cnp.NPY_CORDER)      # a view, because it is contiguous
+            self.together(self.numbered(call[2]), given, call[3], into)
+            return
+        self.in_place = self._in_place()
         self._allreduce(sendbuf, recvbuf, op)
 
     cdef tuple reduction(self, object op):
         """Return what `_reduction` returns."""
-        if not self.has_last or op is not self.last_op:
-            self.last_call = self._reduction(op)
-            self.last_op = op
-            self.has_last = True
-        return self.last_call
+        if op is None:
+            return self.sums
+        return (self.reductions.get(<size_t><void*>op) or remembered(self.reductions, op, self._reduction(op)))[1]
+
+    cdef int numbered(self, int tag) except -1:
+        self.check_freed()
+        self._calls += 1
+        return (self._calls & 1023) << 21 | tag
+
+    def _numbered(self, int tag):
+        """Return the tag for the next call of a collective: its description, and the low bits of its number."""
+        return self.numbered(tag)
 
     def _together(self, int tag, value, combine):
         """Combine the values of all tasks, in the order of the tree. Return the result on all tasks.
 
         `tag` describes the call; the number of the call is added here.
         """
+        tag = self.numbered(tag)
         if self.box.is_usable() or self.size == 1:
             return self.together(tag, value, combine, None)
         # Tasks may have moved when this is repeated.
@@ -200,22 +296,20 @@ cdef class NativeComm:
         cdef dict values = {self.rank: value}
         cdef object tree = self.known_tree()
         first_task, others, root = (<tuple>tree)[0], (<tuple>tree)[1], (<tuple>tree)[2]
-        self._calls += 1
-        tag |= (self._calls & 1023) << 21       # as `taskgraph.loop.collectives.numbered` does
         if first_task != self.rank:
             self.say(tag, first_task, value)
             found = self.hear(tag, first_task)
         else:
             for task in <list>others:
                 values[task] = self.hear(tag, task)
-            found = self.combined(tag, root, values, combine, out)
+            found = self.combined(tag, root, values, combine, out is not None, out)
             for task in <list>others:
                 self.say(tag, task, found)
         if out is not None and found is not out and not copied_into(out, found):
             self._fill_reduced(out, found)
         return found
 
-    cdef object combined(self, int tag, object node, dict values, object combine, ndarray out):
+    cdef object combined(self, int tag, object node, dict values, object combine, bint are_buffers, ndarray out):
         """Return the combination of the values below a node of the tree. Write an array into `out`, if there is one."""
         cdef tuple join
         cdef object left = None, right = None
@@ -224,9 +318,9 @@ cdef class NativeComm:
         join = <tuple>node      # left, right, source, left_to, right_to
         # First both parts, then the messages: so they arrive in the order in which the other processes expect them.
         if join[0] is not None:
-            left = self.combined(tag, join[0], values, combine, None)
+            left = self.combined(tag, join[0], values, combine, are_buffers, None)
         if join[1] is not None:
-            right = self.combined(tag, join[1], values, combine, None)
+            right = self.combined(tag, join[1], values, combine, are_buffers, None)
         if join[0] is None:
             self.pass_on(tag, <tuple>join[4], right)
             left = self.hear(tag, join[2])
@@ -236,10 +330,14 @@ cdef class NativeComm:
             if join[1] is None:
                 right = self.hear(tag, join[2])
             self.pass_on(tag, <tuple>join[4], right)
+        if type(left) is Placeholder or type(right) is Placeholder:
+            return left if type(left) is type(right) and left.form == right.form else Placeholder()
+        if are_buffers and not are_alike(left, right):
+            self._check_buffers(left, right)
         if out is None:
             return combine(left, right)
         if combine is not add or not added(left, right, out):
-            combine(left, right, out=out, casting="safe")   # the buffers of another task may have another type
+            combine(left, right, out=out, casting="safe")
         return out
 
     cdef int pass_on(self, int tag, tuple to, object value) except -1:
@@ -248,11 +346,11 @@ cdef class NativeComm:
         return 0
 
     cdef int say(self, int tag, int to, object value) except -1:
-        return self.box.send(to if self.is_whole else self._group[to], self._context + 1, tag, value)
+        return self.box.send(to if self.is_whole else self._group[to], self._context + COLLECTIVES, tag, value)
 
     cdef object hear(self, int tag, int source):
         cdef int task = source if self.is_whole else self._group[source]
-        cdef TaskMessage message = self.box.receive(self._context + 1, task, ANY)
+        cdef TaskMessage message = self.box.receive(self._context + COLLECTIVES, task, ANY)
         if message.tag != tag:
             raise self._mismatch(tag, source, message.tag)
         return message.value
@@ -272,8 +370,21 @@ cdef class NativeComm:
         return self.hear(tag, source)
 
 
+cdef tuple remembered(dict known, object key, object value):
+    """Store a value by the address of its key. Return the entry, which keeps the key alive."""
+    cdef tuple entry = (key, value)
+    if len(known) >= MOST_KNOWN:
+        known.clear()
+    known[<size_t><void*>key] = entry
+    return entry
+
+
 cdef inline bint is_simple(object buffer):
     return type(buffer) is ndarray and cnp.PyArray_IS_C_CONTIGUOUS(<ndarray>buffer)
+
+
+cdef inline bint are_alike(ndarray one, ndarray other):
+    return cnp.PyArray_SIZE(one) == cnp.PyArray_SIZE(other) and cnp.PyArray_DESCR(one) == cnp.PyArray_DESCR(other)
 
 
 cdef inline bint added(object left, object right, ndarray out):
@@ -310,5 +421,5 @@ cdef inline bint copied_into(ndarray into, object value):
         or not cnp.PyArray_IS_C_CONTIGUOUS(array) or not cnp.PyArray_ISWRITEABLE(into)
     ):
         return False
-    memcpy(cnp.PyArray_DATA(into), cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array))
+    memmove(cnp.PyArray_DATA(into), cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array))
     return True

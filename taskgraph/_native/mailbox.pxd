@@ -4,6 +4,13 @@ from libc.stdint cimport int64_t, uint64_t
 
 from taskgraph._native.channel cimport EpochRunner, Port, Pump, Recipient
 
+cdef enum:                      # the contexts of a communicator, counted from its first one
+    VALUES = 0
+    COLLECTIVES = 1
+    SYNCHRONOUS = 2             # values whose sender waits for an acknowledgment
+    ACKNOWLEDGMENTS = 3
+    CONTEXTS = 4
+
 cdef class TaskMessage:
     """A value that one task has sent to another."""
     cdef readonly int source
@@ -29,16 +36,20 @@ cdef class Mailbox:
     cdef list unread            # messages that fit no open receive, the oldest first
     cdef dict receives          # number -> open Receive, the oldest first
     cdef Receive awaited        # the receive that the task waits for, or None
+    cdef object alternatives    # numbers of the open receives of which the task waits for any, or None
+    cdef object communicators   # an integer with a bit for each communicator of the task
     cdef int64_t numbered       # number of receives that `expect` has opened
     cdef int64_t nbytes         # size of the unread arrays
     cdef int64_t limit          # number of unread messages from which on senders have to wait
     cdef set waiting            # tasks that have been asked to wait
     cdef public int64_t steps
     cdef int restrain(self, int source) except -1
-    cdef int release(self) except -1
+    cdef int tell_senders(self) except -1
+    cdef list having_values(self, list numbers)
     cdef bint is_usable(self) noexcept
     cdef bint may_begin_step(self) except -1
     cdef int take(self, TaskMessage message) except -1
+    cdef int acknowledge(self, TaskMessage message) except -1
     cdef TaskMessage found(self, Receive receive, bint take)
     cdef int wait_for(self, Receive receive) except -1
     cpdef TaskMessage receive(self, int context, int source, int tag)
@@ -54,6 +65,7 @@ cdef class MessageRouter(Recipient):
     cdef Mailbox only           # the only mailbox, or None if there are several
     cdef list early             # (key, stamp, value) of values that arrive while no task runs
     cdef list for_scheduler     # messages for the scheduler
+    cdef list owed              # (task, message) of synchronous values that need an acknowledgment
     cdef readonly set full      # tasks that shall get no more values for now
     cdef readonly int64_t sent
     cdef readonly int64_t received
@@ -63,4 +75,6 @@ cdef class MessageRouter(Recipient):
     cdef int pump(self) except -1
     cdef int look_around(self) except -1
     cdef int send(self, int source, int destination, int context, int tag, object value, bint copy) except -1
+    cdef int transmit(self, int source, int destination, int context, int tag, object value, bint copy) except -1
+    cdef int send_acknowledgments(self) except -1
     cdef int put(self, TaskMessage message, int destination) except -1

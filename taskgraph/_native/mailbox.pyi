@@ -59,8 +59,9 @@ class Mailbox:
     """
 
     is_live: bool
-    steps: int
     """Whether the task may use the mailbox directly, and this is its thread. The owner sets it, in this thread."""
+    steps: int
+    """Number of steps that the task has begun, without the first step of each loop."""
     state: Any
     """Everything that the mailbox contains, for a snapshot."""
 
@@ -74,8 +75,21 @@ class Mailbox:
         """Whether the task waits for nothing, or what it waits for has arrived."""
 
     @property
-    def awaits(self) -> tuple[TaskId, int]:
-        """Source and tag of the value that the task waits for. Negative ones stand for any."""
+    def awaits(self) -> list[tuple[TaskId, int]]:
+        """Source and tag of each value that would end the wait of the task. Negative ones stand for any."""
+
+    @property
+    def unread_collective(self) -> TaskMessage | None:
+        """The oldest message of a collective that the task has not received, or None."""
+
+    def used_contexts(self) -> int:
+        """Return a bit for each communicator that the task has. One that was freed counts while it has messages."""
+
+    def allocate_context(self, used: int) -> int:
+        """Return the context for a new communicator, given the `used_contexts` of all its tasks together."""
+
+    def free_context(self, context: int) -> None:
+        """Let a later communicator have the context of this one."""
 
     def send(self, destination: TaskId, context: int, tag: int, value: object, copy: bool = False) -> int:
         """Send a value to a task. The task may change it as soon as this returns.
@@ -87,6 +101,9 @@ class Mailbox:
             during the wait.
         """
 
+    def send_synchronously(self, destination: TaskId, context: int, tag: int, value: object) -> int:
+        """Send a value. Return the number of an open receive that completes when the other task has received it."""
+
     def receive(self, context: int, source: TaskId, tag: int) -> TaskMessage:
         """Wait for the next value that fits, and return it."""
 
@@ -96,8 +113,14 @@ class Mailbox:
     def wait(self, number: int) -> TaskMessage:
         """Wait for the value of an open receive, and return it. This closes the receive."""
 
-    def arrived(self, number: int) -> TaskMessage | None:
-        """Return the value of an open receive and close it, or return None if nothing has arrived."""
+    def arrived(self, numbers: list[int], wait: bool) -> list[int]:
+        """Return those of some open receives whose values have arrived. `wait` waits until there is one."""
+
+    def peek(self, number: int) -> TaskMessage | None:
+        """Return the value of an open receive, or None, and leave the receive open."""
+
+    def cancel(self, number: int) -> bool:
+        """Close an open receive and return True, or return False if its value has arrived."""
 
     def look(self, context: int, source: TaskId, tag: int, wait: bool) -> TaskMessage | None:
         """Return the next value that fits, or None, and leave it in the mailbox. `wait` waits for one."""

@@ -8,6 +8,8 @@ Rule 2: a task receives the values of another task in the order in which they we
 Rule 3: only the task that runs calls its mailbox.
 Rule 4: a task with many unread values asks their senders to wait, by a message to their scheduler. They continue when
 it has read half of them, or when no task of the job could run otherwise.
+Rule 5: a synchronous value is acknowledged when a receive takes it. The transport cannot send while it delivers, so the
+router sends acknowledgments afterwards, before it returns.
 """
 
 cimport cython
@@ -22,7 +24,7 @@ from taskgraph._native.channel cimport EpochRunner, Port, Pump, Recipient, own_c
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.message cimport PIECEWISE_BYTES, is_plain
 
-from taskgraph.errors import EpochAborted
+from taskgraph.errors import EpochAborted, UsageError
 
 cnp.import_array()
 
@@ -69,10 +71,19 @@ cdef class Receive:
 
     cdef bint fits(self, TaskMessage message):
         return (
-            message.context == self.context
+            context_to_match(message) == self.context
             and (self.source < 0 or message.source == self.source)
             and (self.tag < 0 or message.tag == self.tag)
         )
+
+
+cdef inline bint is_synchronous(TaskMessage message):
+    return message.context % CONTEXTS == SYNCHRONOUS
+
+
+cdef inline int context_to_match(TaskMessage message):
+    """Return the context of the receives that a message fits."""
+    return message.context - SYNCHRONOUS if is_synchronous(message) else message.context
 
 
 cdef inline int64_t size(TaskMessage message):
@@ -115,6 +126,7 @@ cdef class Mailbox:
         self.receives = {}
         self.waiting = set()
         self.limit = MANY
+        self.communicators = 1
 
     @property
     def is_live(self):
@@ -154,12 +166,13 @@ cdef class Mailbox:
         for number, one in self.receives.items():
             receive = one
             opened.append((number, receive.context, receive.source, receive.tag, receive.message))
-        return list(self.unread), opened, self.numbered
+        return list(self.unread), opened, self.numbered, self.communicators
 
     @state.setter
     def state(self, state):
         cdef Receive receive
-        self.unread, opened, self.numbered = list(state[0]), state[1], state[2]
+        unread, opened, self.numbered, self.communicators = state
+        self.unread = list(unread)
         self.nbytes = sum([size(message) for message in self.unread])
         self.receives = {}
         for number, context, source, tag, message in opened:
@@ -178,31 +191,45 @@ cdef class Mailbox:
             receive = <Receive>one
             if receive.message is None and receive.fits(message):
                 receive.message = message
-                return 0
+                if self.alternatives is not None:
+                    self.awaited.message = message
+                return self.acknowledge(message)
         receive = self.awaited
         if receive is not None and receive.message is None and receive.fits(message):
             receive.message = message
             if not receive.leaves:
-                return 0
+                return self.acknowledge(message)
         self.unread.append(message)
         self.nbytes += size(message)
         if len(self.unread) >= self.limit or self.nbytes >= LARGE * (self.limit // MANY):
             self.restrain(message.source)
         return 0
 
+    cdef int acknowledge(self, TaskMessage message) except -1:
+        """Note that a receive has taken a value. Return whether its sender waits for that."""
+        if not is_synchronous(message):
+            return False
+        self.router.owed.append((self.id, message))
+        return True
+
     cdef int restrain(self, int source) except -1:
         """Ask a task to wait."""
         if source not in self.waiting:
             self.waiting.add(source)
-            self.router.tell_scheduler(self.id, source, FULL, b"")
+            self.router.transmit(self.id, source, CONTEXT_MASK, FULL, b"", True)
         return 0
 
-    cdef int release(self) except -1:
-        """Let the tasks continue that wait, if half of the values have been read."""
-        if 2 * len(self.unread) <= self.limit and 2 * self.nbytes <= LARGE * (self.limit // MANY):
-            for source in self.waiting:
-                self.router.tell_scheduler(self.id, source, HAS_ROOM, b"")
-            self.waiting.clear()
+    cdef int tell_senders(self) except -1:
+        """Send acknowledgments. Let the tasks continue that wait, if half of the values have been read."""
+        try:
+            self.router.send_acknowledgments()
+            if 2 * len(self.unread) <= self.limit and 2 * self.nbytes <= LARGE * (self.limit // MANY):
+                waiting, self.waiting = self.waiting, set()
+                for source in waiting:
+                    self.router.tell_scheduler(self.id, source, HAS_ROOM, b"")
+        except EpochAborted as error:
+            self.owner.interrupted(error)
+            raise
         return 0
 
     @property
@@ -212,11 +239,45 @@ cdef class Mailbox:
 
     @property
     def awaits(self):
-        """Source and tag of the value that the task waits for. Negative ones stand for any."""
-        cdef int source = -1, tag = -1
-        if self.awaited is not None:
-            source, tag = self.awaited.source, self.awaited.tag
-        return source, tag
+        """Source and tag of each value that would end the wait of the task. Negative ones stand for any."""
+        cdef Receive receive
+        awaited = [self.awaited] if self.alternatives is None else [self.receives[one] for one in self.alternatives]
+        return [(receive.source, receive.tag) for receive in awaited if receive is not None]
+
+    @property
+    def unread_collective(self):
+        """The oldest message of a collective that the task has not received, or None."""
+        cdef TaskMessage message
+        for message in self.unread:
+            if message.context % CONTEXTS == COLLECTIVES:
+                return message
+        return None
+
+    # ---- numbers for communicators ----
+
+    def used_contexts(self):
+        """Return a bit for each communicator that the task has. One that was freed counts while it has messages."""
+        cdef TaskMessage message
+        cdef Receive receive
+        used = self.communicators
+        awaited = {receive.context for receive in self.receives.values()}
+        for context in awaited | {message.context for message in self.unread}:
+            used |= 1 << context // <int>CONTEXTS
+        return used
+
+    def allocate_context(self, used):
+        """Return the context for a new communicator, given the `used_contexts` of all its tasks together."""
+        lowest_free = ~used & (used + 1)
+        context = (lowest_free.bit_length() - 1) * <int>CONTEXTS
+        if context + <int>CONTEXTS > <int>CONTEXT_MASK:
+            raise UsageError(f"a task cannot have more than {context // <int>CONTEXTS} communicators: call Free of "
+                             "those that it no longer needs")
+        self.communicators |= lowest_free
+        return context
+
+    def free_context(self, context):
+        """Let a later communicator have the context of this one."""
+        self.communicators &= ~(1 << context // <int>CONTEXTS)
 
     # ---- for the task ----
 
@@ -237,6 +298,11 @@ cdef class Mailbox:
             self.owner.interrupted(error)
             raise
 
+    def send_synchronously(self, int destination, int context, int tag, value):
+        """Send a value. Return the number of an open receive that completes when the other task has received it."""
+        self.send(destination, context + SYNCHRONOUS, tag, value)
+        return self.expect(context + ACKNOWLEDGMENTS, destination, tag)
+
     cpdef TaskMessage receive(self, int context, int source, int tag):
         """Wait for the next value that fits, and return it."""
         cdef Receive receive = new_receive(context, source, tag)
@@ -255,8 +321,8 @@ cdef class Mailbox:
                 if take:
                     del self.unread[at]
                     self.nbytes -= size(message)
-                    if self.waiting:
-                        self.release()
+                    if self.acknowledge(message) or self.waiting:
+                        self.tell_senders()
                 return message
         return None
 
@@ -291,14 +357,33 @@ cdef class Mailbox:
         del self.receives[number]
         return receive.message
 
-    def arrived(self, number):
-        """Return the value of an open receive and close it, or return None if nothing has arrived."""
-        cdef Receive receive = self.receives[number]
-        if receive.message is None:
+    def arrived(self, list numbers, bint wait):
+        """Return those of some open receives whose values have arrived. `wait` waits until there is one."""
+        cdef list found = self.having_values(numbers)
+        if not wait and len(found) < len(numbers):
             self.owner.look()
-        if receive.message is not None:
-            del self.receives[number]
-        return receive.message
+            return self.having_values(numbers)
+        while wait and not found:
+            self.alternatives = numbers
+            self.wait_for(new_receive(-1, -1, -1))      # nothing fits it: `take` ends the wait
+            self.alternatives = None
+            found = self.having_values(numbers)
+        return found
+
+    cdef list having_values(self, list numbers):
+        return [number for number in numbers if (<Receive>self.receives[number]).message is not None]
+
+    def peek(self, number):
+        """Return the value of an open receive, or None, and leave the receive open."""
+        self.arrived([number], False)
+        return (<Receive>self.receives[number]).message
+
+    def cancel(self, number):
+        """Close an open receive and return True, or return False if its value has arrived."""
+        if (<Receive>self.receives[number]).message is not None:
+            return False
+        del self.receives[number]
+        return True
 
     def look(self, int context, int source, int tag, bint wait):
         """Return the next value that fits, or None, and leave it in the mailbox. `wait` waits for one."""
@@ -329,7 +414,7 @@ cdef class MessageRouter(Recipient):
     def __init__(self, EpochRunner epoch not None, codec, Pump transport):
         self.epoch, self.codec, self.transport = epoch, codec, transport
         self.boxes = {}
-        self.early, self.for_scheduler, self.ports, self.full = [], [], [], set()
+        self.early, self.for_scheduler, self.owed, self.ports, self.full = [], [], [], [], set()
         epoch.recipient = self
 
     def redirect(self, int tasks, route):
@@ -352,12 +437,13 @@ cdef class MessageRouter(Recipient):
         early, self.early = self.early, []
         for key, stamp, value in early:
             self.take(key, stamp, value)
+        self.send_acknowledgments()
 
     def shut(self):
         """Keep the values that arrive from now on until the next epoch."""
         self.boxes = {}
         self.only = None
-        self.for_scheduler = []
+        self.for_scheduler, self.owed = [], []
         self.full.clear()
         self.is_direct = False
         self.step_until = 0
@@ -379,6 +465,19 @@ cdef class MessageRouter(Recipient):
                 box.waiting.clear()
 
     cdef int send(self, int source, int destination, int context, int tag, object value, bint copy) except -1:
+        if context != CONTEXT_MASK and self.sent % BETWEEN == BETWEEN - 1 and self.ports[destination] is not None:
+            self.look_around()
+        self.transmit(source, destination, context, tag, value, copy)
+        return self.send_acknowledgments()
+
+    cdef int send_acknowledgments(self) except -1:
+        cdef TaskMessage message
+        while self.owed:
+            task, message = self.owed.pop(0)
+            self.transmit(task, message.source, context_to_match(message) + ACKNOWLEDGMENTS, message.tag, 0, True)
+        return 0
+
+    cdef int transmit(self, int source, int destination, int context, int tag, object value, bint copy) except -1:
         cdef uint64_t key = MAIL | <uint64_t>context << CONTEXT_AT | <uint64_t>source << SOURCE_AT | destination
         cdef uint64_t stamp = <uint64_t>tag << TAG_AT | <uint64_t>self.epoch.number
         cdef object port = self.ports[destination]
@@ -388,15 +487,12 @@ cdef class MessageRouter(Recipient):
         if port is None:
             self.put(new_message(source, context, tag, own_copy(value, self.codec)), destination)
             return 0
-        if context != CONTEXT_MASK:
-            self.sent += 1
-            if self.sent % BETWEEN == 0:
-                self.look_around()
         lends = (
             not copy and type(value) is ndarray and cnp.PyArray_NBYTES(<ndarray>value) > PIECEWISE_BYTES
             and is_plain(<ndarray>value)
         )
         (<Port>port).send(key, stamp, value, not lends)
+        self.sent += context != CONTEXT_MASK    # only now: the program may catch the error of a value without a pickle
         if lends:
             task = self.epoch.calling
             self.epoch.set_caller(-1)
@@ -408,7 +504,7 @@ cdef class MessageRouter(Recipient):
         """Receive messages without waiting. Raises EpochAborted."""
         if self.transport is not None and self.transport.poll():
             self.transport.drain()      # unlike `poll`, it does not raise EpochAborted
-        return 0
+        return self.send_acknowledgments()
 
     def tell_scheduler(self, int source, int destination, int tag, bytes data):
         """Send bytes to the scheduler of the rank that runs task `destination`."""
@@ -441,7 +537,7 @@ cdef class MessageRouter(Recipient):
         self.epoch.set_caller(-1)     # a death during the wait is not the fault of the task
         self.transport.pump()           # a rank without others never waits
         self.epoch.set_caller(task)
-        return 0
+        return self.send_acknowledgments()
 
     def wait(self):
         """Wait until a message arrives or `on_idle` is called. Raises EpochAborted.
@@ -457,6 +553,7 @@ cdef class MessageRouter(Recipient):
         cdef int64_t end = now_ns() + BRIEF_NS
         while now_ns() < end:
             if self.transport.drain():
+                self.send_acknowledgments()
                 return True
         return False
 

@@ -23,6 +23,7 @@ cdef enum Flag:
     MORE = 8                # a control message continues in the next one
     PIECEMEAL = 16          # the payload is sent in smaller pieces, each as soon as it is copied
     NUMBER = 32             # a Python float or int, sent as an array without dimensions
+    SCALAR = 64             # with NUMBER: a number of NumPy, such as the result of `array.sum()`
 
 cdef struct Header:
     uint64_t channel        # key of the channel, or the topic of a control message

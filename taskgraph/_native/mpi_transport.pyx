@@ -40,8 +40,8 @@ from taskgraph._native.clock cimport now_ns
 from taskgraph._native.committer cimport Committer
 from taskgraph._native.message cimport (
     ARRAY, CONTROL, COPY, EAGER_BYTES, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL,
-    PIECEWISE_BYTES, REUSED_BYTES, check, copied, describe, empty, empty_bytes, fits, head_bytes, Header, is_plain,
-    Kind, lead_bytes,
+    PIECEWISE_BYTES, REUSED_BYTES, SCALAR, check, copied, describe, empty, empty_bytes, fits, head_bytes, Header,
+    is_plain, Kind, lead_bytes,
 )
 from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel, MPI_Comm,
@@ -52,9 +52,16 @@ from taskgraph._native.requests cimport Arriving, Receives, Sends
 
 from collections import deque
 
+import numpy as np
+
 from taskgraph.errors import CannotPickle, EpochAborted, GraphError, TaskgraphError
 
 cnp.import_array()
+
+cdef object float64 = np.float64, int64 = np.int64
+
+cdef extern from "numpy/arrayobject.h":
+    object PyArray_Scalar(void* data, cnp.dtype dtype, void* base)
 
 cdef extern from "<sched.h>" nogil:
     int sched_yield()
@@ -115,12 +122,13 @@ cdef class Peer(Port):
             self.transport.wait_for_receipt(self.rank)
         if type(value) is ndarray and is_plain(<ndarray>value):
             return self.transport.send_array(self.rank, channel, epoch, <ndarray>value, copy)
-        if type(value) is float:
-            return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_DOUBLE, value, 0)
-        if type(value) is int:
+        if type(value) is float or type(value) is float64:
+            return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_DOUBLE, value, 0, type(value) is float)
+        if type(value) is int or type(value) is int64:
             integer = PyLong_AsLongAndOverflow(value, &overflow)
             if not overflow:
-                return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_INT64, 0, integer)
+                return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_INT64, 0, integer,
+                                                  type(value) is int)
         return self.transport.send_frames(self.rank, OBJECT, channel, epoch, self.transport.codec.encode(value))
 
 
@@ -345,13 +353,13 @@ cdef class MpiTransport(Pump):
         return self.send_payload(peer, memory, nbytes, array, not ours)
 
     cdef int send_number(self, int peer, uint64_t channel, uint64_t epoch, int dtype, double real,
-                         int64_t integer) except -1:
-        """Send a float or an int of Python. Pickling it would take several times as long as the message."""
+                         int64_t integer, bint is_builtin) except -1:
+        """Send a float or an int of Python or NumPy. Pickling it would take several times as long as the message."""
         cdef Header* header = self.start_header(channel, epoch)
         header.kind = ARRAY
         header.dtype = dtype
         header.ndim = 0
-        header.flags = INLINE | NUMBER
+        header.flags = INLINE | NUMBER if is_builtin else INLINE | NUMBER | SCALAR
         header.frames = header.meta = 0
         header.nbytes = 8
         if dtype == cnp.NPY_DOUBLE:
@@ -947,6 +955,8 @@ cdef object number(const Header* header, const char* payload):
     """Return the float or int of a message."""
     if header.ndim or header.nbytes != 8 or header.dtype not in (cnp.NPY_DOUBLE, cnp.NPY_INT64):
         raise ValueError("a header announces a number, but describes something else")
+    if header.flags & SCALAR:
+        return PyArray_Scalar(<void*>payload, cnp.PyArray_DescrFromType(header.dtype), NULL)
     if header.dtype == cnp.NPY_DOUBLE:
         return (<const double*>payload)[0]
     return (<const int64_t*>payload)[0]

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
+from taskgraph.loop.constants import in_place
 
 
 def is_in_place(buffer: object) -> bool:
-    """Return whether an argument is ``MPI.IN_PLACE``."""
-    mpi: Any = sys.modules.get("mpi4py.MPI")
-    return mpi is not None and buffer is mpi.IN_PLACE
+    """Return whether an argument is ``MPI.IN_PLACE``. mpi4py takes None for it too."""
+    return buffer is None or buffer is in_place()
 
 
 def flat(buffer: Any, argument: str) -> NDArray[Any]:
@@ -24,8 +25,8 @@ def flat(buffer: Any, argument: str) -> NDArray[Any]:
     Parameters
     ----------
     buffer
-        An array, anything else that exports a buffer, or None for an empty one. Or a list as in mpi4py: ``[data,
-        datatype]``, ``[data, count, datatype]`` or ``[data, count, displacement, datatype]``.
+        An array, a tensor, anything else that exports a buffer, or None for an empty one. Or a list as in mpi4py:
+        ``[data, datatype]``, ``[data, count, datatype]`` or ``[data, count, displacement, datatype]``.
     argument
         Name of the argument, for error messages.
 
@@ -34,6 +35,8 @@ def flat(buffer: Any, argument: str) -> NDArray[Any]:
     UsageError
         The argument is no buffer, its memory is not contiguous, or it has fewer items than `count`.
     """
+    if type(buffer) is np.ndarray and buffer.flags.c_contiguous:
+        return buffer.ravel()
     message = split(buffer, argument)
     array = memory(message, argument)
     start = 0 if message.starts is None else int(message.starts)
@@ -53,23 +56,28 @@ class Vector(NamedTuple):
         """Return the part of one task."""
         return self.array[self.starts[rank] : self.starts[rank] + self.counts[rank]]
 
+    def parts(self) -> list[NDArray[Any]]:
+        """Return the parts of all tasks."""
+        return list(map(self.part, range(len(self.counts))))
 
-def vector(buffer: Any, size: int, argument: str) -> Vector:
+
+def vector(buffer: Any, size: int, argument: str, *, may_differ: bool = False) -> Vector:
     """Read a buffer that has a part for each task.
 
     Besides the forms of `flat` there are ``[data, counts]``, ``[data, (counts, displacements)]`` and the same with a
     datatype. One number in place of the counts is the count of each task. Without counts the buffer is divided evenly.
+    If the parts may differ, as in `Gatherv`, the first tasks share the remainder.
     """
     message = split(buffer, argument)
     array = memory(message, argument)
     counts, starts = message.counts, message.starts
     if counts is None:
-        if array.size % size:
+        if array.size % size and not may_differ:
             raise UsageError(f"{argument} has {array.size} items, which cannot be divided evenly among {size} tasks")
-        counts = array.size // size
+        counts = [array.size // size + (at < array.size % size) for at in range(size)]
     counts = [int(counts)] * size if _is_integer(counts) else [int(count) for count in counts]
     if starts is None:
-        starts = [sum(counts[:at]) for at in range(size)]
+        starts = accumulate(counts[:-1], initial=0)
     starts = [int(starts) * at for at in range(size)] if _is_integer(starts) else [int(start) for start in starts]
     if len(counts) != size or len(starts) != size:
         raise UsageError(f"{argument} has counts for {len(counts)} tasks, and there are {size}")
@@ -105,13 +113,7 @@ def split(buffer: Any, argument: str) -> Message:
 
 def memory(message: Message, argument: str) -> NDArray[Any]:
     """Return the whole memory of an argument as an array of one dimension."""
-    data = b"" if message.data is None else message.data
-    try:
-        array = np.asarray(data if isinstance(data, np.ndarray) else memoryview(data))
-    except TypeError:
-        raise UsageError(
-            f"{argument}={data!r} is no buffer: use an array here, or the lower-case method for other objects"
-        ) from None
+    array = _exported(bytearray() if message.data is None else message.data, argument)
     if not (array.flags.c_contiguous or array.flags.f_contiguous):
         raise UsageError(f"{argument} is an array of shape {array.shape} that is not contiguous: send a copy of it")
     array = array.reshape(-1, order="A")
@@ -121,6 +123,23 @@ def memory(message: Message, argument: str) -> NDArray[Any]:
     if array.nbytes % dtype.itemsize:
         raise UsageError(f"{argument} has {array.nbytes} bytes, which are no whole number of items of type {dtype}")
     return array.view(np.uint8).view(dtype)
+
+
+def _exported(data: Any, argument: str) -> NDArray[Any]:
+    """Return an array with the memory that an object exports, by the buffer protocol or by DLPack."""
+    with suppress(TypeError):
+        return np.asarray(data if isinstance(data, np.ndarray) else memoryview(data))
+    if not hasattr(data, "__dlpack__"):
+        raise UsageError(
+            f"{argument}={data!r} is no buffer: use an array here, or the lower-case method for other objects"
+        )
+    try:
+        array = np.from_dlpack(data)
+    except (BufferError, RuntimeError) as error:
+        raise UsageError(f"{argument} is a {type(data).__name__} whose memory NumPy cannot use: {error}") from None
+    # DLPack before 1.0 cannot say that memory is writable. PyTorch says so by another protocol.
+    other = array if array.flags.writeable else np.asarray(data)
+    return other if np.may_share_memory(array, other) else array
 
 
 def _check_range(array: NDArray[Any], counts: Sequence[int], starts: Sequence[int], argument: str) -> None:
@@ -139,14 +158,29 @@ def fill(target: NDArray[Any], value: object, whence: str) -> int:
         raise UsageError(f"{whence} sent {type(value).__name__}, not a buffer: receive it with the lower-case method")
     if value.nbytes > target.nbytes:
         raise UsageError(f"{whence} sent {value.nbytes} bytes, and there is room for {target.nbytes}")
-    if not target.flags.writeable:
-        raise UsageError("the receive buffer is read-only: use a writable array")
+    check_writable(target)
     given = value.reshape(-1, order="A")
     if given.dtype == target.dtype:
         target[: given.size] = given
     else:
         target.view(np.uint8)[: value.nbytes] = np.ascontiguousarray(given).view(np.uint8)
     return value.nbytes
+
+
+def check_writable(target: NDArray[Any]) -> None:
+    """Raise `UsageError` if a receive buffer is read-only."""
+    if not target.flags.writeable:
+        raise UsageError("the receive buffer is read-only: use a writable array")
+
+
+def check_buffers(one: NDArray[Any], other: NDArray[Any]) -> None:
+    """Raise `UsageError` if two tasks give different buffers to a reduction. NumPy would broadcast or convert them."""
+    is_same_type = one.dtype == other.dtype or bool in (one.dtype, other.dtype)  # `MPI.LAND` makes booleans
+    if one.size != other.size or not is_same_type:
+        raise UsageError(
+            f"a reduction combines {one.size} items of type {one.dtype} with {other.size} of type {other.dtype}: all "
+            "tasks need buffers of the same size and type"
+        )
 
 
 def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "sendbuf") -> None:
@@ -176,13 +210,20 @@ def fill_reduced(target: NDArray[Any], found: object) -> None:
     fill(target, found.astype(target.dtype, copy=False), "the reduction")
 
 
+def dtype_of(datatype: Any) -> np.dtype[Any] | None:
+    """Return the equivalent of a basic datatype such as ``MPI.DOUBLE``, or None for anything else."""
+    with suppress(UsageError):
+        return _dtype(datatype, "buf") if hasattr(datatype, "Get_extent") else None
+    return None
+
+
 def _dtype(datatype: Any, argument: str) -> np.dtype[Any]:
     if isinstance(datatype, str):
         return np.dtype(datatype)
     if not datatype.is_predefined:  # it may have gaps, or put the items into another order
         raise UsageError(
-            f"{argument} has a derived datatype, which only Send, Recv and their variants take: give a copy of the "
-            "part, as in np.ascontiguousarray(array[:, 0]), and assign what you receive"
+            f"{argument} has a derived datatype, which only Bcast, Send, Recv and their variants take: give a copy "
+            "of the part, as in np.ascontiguousarray(array[:, 0]), and assign what you receive"
         )
     from mpi4py.util.dtlib import to_numpy_dtype
 

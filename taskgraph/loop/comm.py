@@ -8,27 +8,40 @@ from __future__ import annotations
 
 import copy
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import reduce
 from math import prod
 from typing import Any, NoReturn, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.comm import NativeComm
+from taskgraph._native.comm import NativeComm, Placeholder
 from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
 from taskgraph.ids import Rank
-from taskgraph.loop.buffers import Vector, check_reduction, fill, fill_reduced, flat, is_in_place, vector
-from taskgraph.loop.collectives import LONG, Collective, Tree, describe, describe_tag, in_pieces, numbered, tree
-from taskgraph.loop.constants import ANY, NOBODY, any_source, any_tag, comm_null, loaded, proc_null
+from taskgraph.loop import pieces
+from taskgraph.loop.buffers import (
+    Vector,
+    check_buffers,
+    check_reduction,
+    check_writable,
+    dtype_of,
+    fill,
+    fill_reduced,
+    flat,
+    is_in_place,
+    vector,
+)
+from taskgraph.loop.collectives import Collective, Tree, describe, describe_tag, tree
+from taskgraph.loop.constants import ANY, NOBODY, any_source, any_tag, comm_null, in_place, loaded, proc_null
 from taskgraph.loop.grid import GridMethods, balanced
 from taskgraph.loop.methods import ProgramMethods, TaskServices
 from taskgraph.loop.missing import instead_of
-from taskgraph.loop.operations import Combine, for_buffers, for_objects, may_change, name_of
+from taskgraph.loop.operations import Combine, checked, for_buffers, for_objects, may_change, name_of
 from taskgraph.loop.requests import Message, PersistentRequest, Request, let_mpi4py_wait
 from taskgraph.loop.selections import Selection, is_selection, select
-from taskgraph.program.task_messenger import MOST_CONTEXTS, MOST_TAG
+from taskgraph.program.task_messenger import MOST_TAG
 
 T = TypeVar("T")
 C = TypeVar("C", bound="Comm")
@@ -64,25 +77,33 @@ class Comm(NativeComm, ProgramMethods):
     ----------
     rank, size
         The number of this task, and the number of tasks in the group. When a process dies, its tasks move to others.
+    rng
+        A generator of random numbers, whose seed follows from the option `seed` and the number of the task in the job.
+        All communicators of a task have the same one.
     """
 
     _services: CommServices
+    rng: np.random.Generator
 
     def __init__(self, services: CommServices, group: Sequence[int], own: int, context: int = 0) -> None:
         super().__init__(services, group, group.index(own), context)
-        if context + 1 >= MOST_CONTEXTS:
-            raise UsageError(
-                f"a job cannot have more than {MOST_CONTEXTS // 2} communicators: make them before the loop, not in it"
-            )
-        self._next_context = context + 2
         let_mpi4py_wait()  # now: `MPI.Request.Waitall([comm.isend(...)])` finds the function before it makes a request
 
     def __reduce__(self) -> Any:
         return (
             _same,
             (type(self), self._services, self._group, self._group[self.rank], self._context),
-            (self.__dict__, {"_calls": self._calls}),
+            (self.__dict__, {"_calls": self._calls, "_is_freed": self._is_freed}),
         )
+
+    def __bool__(self) -> bool:
+        """Return False after `Free`. The communicator then equals ``MPI.COMM_NULL``."""
+        return not self._is_freed
+
+    def __eq__(self, other: object) -> bool:
+        return self is other or (self._is_freed and other is comm_null())
+
+    __hash__ = object.__hash__
 
     def Get_rank(self) -> int:
         """Return `rank`."""
@@ -97,19 +118,30 @@ class Comm(NativeComm, ProgramMethods):
     def isend(self, obj: object, dest: int, tag: int = 0) -> Request:
         """Send a copy of an object. The request is complete at once."""
         self.send(obj, dest, tag)
-        return Request(self, None)
+        return Request(self)
+
+    def issend(self, obj: object, dest: int, tag: int = 0) -> Request:
+        """Send a copy of an object. The request is complete when the other task has a receive for it."""
+        task, tag = self._task(dest, "dest"), self._special_tag(tag, is_receive=False)
+        if task == NOBODY:
+            return Request(self)
+        return Request(self, self._once(self._services.mailbox.send_synchronously, task, self._context, tag, obj))
+
+    def ssend(self, obj: object, dest: int, tag: int = 0) -> None:
+        """Send a copy of an object, and wait until the other task has a receive for it."""
+        self.issend(obj, dest, tag).wait()
 
     def irecv(self, buf: object = None, source: int | None = None, tag: int | None = None) -> Request:
         """Open a receive for the next object that fits."""
-        return Request(self, self._expect(source, tag))
+        return Request(self, self._expect(source, tag), receives=True)
 
     def _expect(self, source: int | None, tag: int | None) -> int | None:
         """Open a receive, and return its number in the mailbox. None: there is nothing to receive."""
         task, number = self._wanted(source, tag)
         return None if task == NOBODY else self._once(self._services.mailbox.expect, self._context, task, number)
 
-    ssend = bsend = NativeComm.send
-    issend = ibsend = isend
+    bsend = NativeComm.send
+    ibsend = isend
 
     def probe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
         """Wait until an object that fits has arrived. Do not receive it."""
@@ -147,23 +179,44 @@ class Comm(NativeComm, ProgramMethods):
     def Isend(self, buf: Any, dest: int, tag: int = 0) -> Request:
         """Send the memory of a buffer; the request is done at once."""
         self.Send(buf, dest, tag)
-        return Request(self, None)
+        return Request(self)
+
+    def Issend(self, buf: Any, dest: int, tag: int = 0) -> Request:
+        """Send a copy of a buffer. The request is complete when the other task has a receive for it."""
+        return self.issend(self._as_array(buf, "buf"), dest, tag)
+
+    def Ssend(self, buf: Any, dest: int, tag: int = 0) -> None:
+        """Send a copy of a buffer, and wait until the other task has a receive for it."""
+        self.Issend(buf, dest, tag).wait()
 
     def Irecv(self, buf: Any, source: int | None = None, tag: int | None = None) -> Request:
-        """Receive into a buffer, whenever something comes that fits; it is filled when the request is waited for."""
-        return Request(self, self._expect(source, tag), self._as_target(buf, "buf"))
+        """Open a receive into a buffer. `Wait` or `Test` fills the buffer."""
+        buffer = self._for_later(buf)
+        return Request(self, self._expect(source, tag), receives=True, buffer=buffer)
 
     def Send_init(self, buf: Any, dest: int, tag: int = 0) -> PersistentRequest:
         """Return a request that sends the buffer whenever it is started."""
-        return PersistentRequest(self, buf, dest, tag, receives=False)
+        return PersistentRequest(self, "Isend", (self._for_later(buf), dest, tag))
+
+    def Ssend_init(self, buf: Any, dest: int, tag: int = 0) -> PersistentRequest:
+        """Return a request that does the same as `Issend` whenever it is started."""
+        return PersistentRequest(self, "Issend", (self._for_later(buf), dest, tag))
 
     def Recv_init(self, buf: Any, source: int | None = None, tag: int | None = None) -> PersistentRequest:
         """Return a request that receives into the buffer whenever it is started."""
-        return PersistentRequest(self, buf, source, tag, receives=True)
+        return PersistentRequest(self, "Irecv", (self._for_later(buf), source, tag))
 
-    Ssend = Bsend = Rsend = NativeComm.Send
-    Issend = Ibsend = Irsend = Isend
-    Ssend_init = Bsend_init = Rsend_init = Send_init
+    Bsend = Rsend = NativeComm.Send
+    Ibsend = Irsend = Isend
+    Bsend_init = Rsend_init = Send_init
+
+    def _for_later(self, buf: Any) -> Any:
+        """Check a buffer argument, and return it in a form that a request can keep.
+
+        This is no array with its memory, because a snapshot would separate that from a tensor.
+        """
+        self._as_target(buf, "buf")
+        return bytearray() if buf is None else tuple(buf) if isinstance(buf, list) else buf
 
     def Sendrecv_replace(
         self,
@@ -182,12 +235,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def _wanted(self, source: int | None, tag: int | None) -> tuple[int, int]:
         """Return the task and the tag that a receive asks for."""
-        task = ANY if source is None else self._task(source, "source")
-        return task, ANY if tag is None else self._special_tag(tag, is_receive=True)
-
-    def _task(self, rank: Any, argument: str) -> int:
-        """Return the number in the job of a task of this communicator."""
-        return self._group[int(rank)] if rank in range(self.size) else self._special_rank(rank, argument)
+        return self._task(source, "source"), ANY if tag is None else self._special_tag(tag, is_receive=True)
 
     def _special_rank(self, rank: Any, argument: str) -> int:
         """Return the task for a rank that is no plain number in range, `ANY` or `NOBODY`."""
@@ -195,7 +243,7 @@ class Comm(NativeComm, ProgramMethods):
             return NOBODY
         if argument == "source" and rank == any_source():
             return ANY
-        if isinstance(rank, np.integer | float) and rank in range(self.size):  # `comm.size / 2` is a float
+        if isinstance(rank, int | np.integer | float) and rank in range(self.size):  # `comm.size / 2` is a float
             return self._group[int(rank)]
         raise UsageError(f"{argument}={rank!r} is out of range: there are tasks 0 to {self.size - 1}")
 
@@ -207,17 +255,15 @@ class Comm(NativeComm, ProgramMethods):
             return int(tag)
         raise UsageError(f"tag={tag!r} is wrong: a tag is an integer from 0 to {MOST_TAG}")
 
-    def _as_array(self, buffer: Any, argument: str) -> NDArray[Any]:
-        """Return what a buffer argument contains as an array."""
-        return np.asarray(select(buffer, argument)) if is_selection(buffer) else flat(buffer, argument)
+    _check_buffers, _dtype_of, _in_place = staticmethod(check_buffers), staticmethod(dtype_of), staticmethod(in_place)
 
-    def _as_target(self, buffer: Any, argument: str) -> NDArray[Any]:
-        """Return an array for `_fill_buffer`."""
+    def _read_buffer(self, buffer: Any, argument: str) -> NDArray[Any]:
+        """Return the memory of a buffer argument, or what its derived datatype selects."""
         return select(buffer, argument) if is_selection(buffer) else flat(buffer, argument)
 
-    def _fill_buffer(self, buffer: NDArray[Any], message: TaskMessage) -> None:
+    def _fill_buffer(self, buffer: NDArray[Any], value: object, source: int) -> None:
         """Copy a received array into a contiguous buffer of any shape."""
-        fill(buffer.reshape(-1), message.value, f"task {self._group.index(message.source)}")
+        fill(buffer.reshape(-1), value, f"task {self._group.index(source)}")
         if isinstance(buffer, Selection):
             buffer.put_back()
 
@@ -234,6 +280,7 @@ class Comm(NativeComm, ProgramMethods):
         if hasattr(status, "Set_elements"):
             value = None if message is None else message.value
             status.Set_elements(loaded().BYTE, value.nbytes if isinstance(value, np.ndarray) else 0)
+            status.Set_cancelled(False)
 
     # ---- all together: objects ----
 
@@ -247,11 +294,30 @@ class Comm(NativeComm, ProgramMethods):
 
     def barrier(self) -> None:
         """Wait until all tasks have called this."""
-        self._together(_BARRIER, None, _nothing)
+        self._together(_BARRIER, 0, operator.add)
 
     def bcast(self, obj: Any, root: int = 0) -> Any:
         """Return the object of `root` on all tasks."""
-        return self._apart(self._call("bcast", root).down(obj), obj)
+        return self._apart(self._broadcast("bcast", obj, root), obj)
+
+    def _broadcast(self, what: str, value: Any, root: int, into: NDArray[Any] | None = None) -> Any:
+        """Return the value of the root. A long array is written into `into`, if that has its form."""
+        call = self._call(what, root)
+        is_long = self.rank == root and self.size > 2 and pieces.is_very_long(value)
+        found = call.down(Placeholder((value.shape, value.dtype)) if is_long else value)
+        if not isinstance(found, Placeholder):
+            return found
+        if not is_long:
+            fits = into is not None and (into.shape, into.dtype) == found.form and into.flags.writeable
+            value = into if fits else np.empty(*found.form)
+        found = self._once(self._broadcast_in_pieces, call.tag, value, root)
+        return value if is_long else found
+
+    def _broadcast_in_pieces(self, tag: int, array: NDArray[Any], root: int) -> NDArray[Any] | None:
+        """Fill an array and return it. The root returns None, so that its array is not recorded for a restart."""
+        self._together_now(tag, 0, operator.add)
+        pieces.broadcast(self, tag, array.reshape(-1).view(np.uint8), root, self._tree())
+        return None if self.rank == root else array
 
     def reduce(self, sendobj: Any, op: Any = None, root: int = 0) -> Any:
         """Combine the objects of all tasks. Return the result on `root`, and None on the others."""
@@ -260,7 +326,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def gather(self, sendobj: Any, root: int = 0) -> list[Any] | None:
         """Return the list of the objects of all tasks on `root`, and None on the others."""
-        found: list[Any] | None = self._call("gather", root).up([sendobj], operator.add)
+        found = self._call("gather", root).gather(sendobj)
         if found is not None:
             found[self.rank] = self._apart(found[self.rank], sendobj)
         return found
@@ -271,24 +337,25 @@ class Comm(NativeComm, ProgramMethods):
         found[self.rank] = self._apart(found[self.rank], sendobj)
         return found
 
-    def scatter(self, sendobj: Sequence[Any] | None, root: int = 0) -> Any:
-        """Return the item for this task from the list that `root` gives."""
-        call = self._call("scatter", root)
+    def scatter(self, sendobj: Iterable[Any] | None, root: int = 0) -> Any:
+        """Return the item for this task from those that `root` gives."""
         if self.rank != root:
-            return call.dealt()
-        if sendobj is None or len(sendobj) != self.size:
-            raise UsageError(f"scatter: sendobj has to have {self.size} items at the root, one for each task")
-        return self._apart(call.deal(list(sendobj)), sendobj[self.rank])
+            return self._call("scatter", root).scatter(())
+        parts = self._one_for_each("scatter", sendobj)
+        return self._apart(self._call("scatter", root).scatter(parts), parts[self.rank])
 
-    def alltoall(self, sendobj: Sequence[Any]) -> list[Any]:
+    def alltoall(self, sendobj: Iterable[Any] | None) -> list[Any]:
         """Give one item to each task. Return the list of the items that the tasks give to this one."""
-        if len(sendobj) != self.size:
-            raise UsageError(
-                f"alltoall: sendobj has {len(sendobj)} items: it has to have {self.size}, one for each task"
-            )
-        found = self._call("alltoall").swap(list(sendobj))
-        found[self.rank] = self._apart(found[self.rank], sendobj[self.rank])
+        parts = self._one_for_each("alltoall", sendobj)
+        found = self._call("alltoall").alltoall(parts)
+        found[self.rank] = self._apart(found[self.rank], parts[self.rank])
         return found
+
+    def _one_for_each(self, what: str, sendobj: Iterable[Any] | None) -> list[Any]:
+        parts = [None] * self.size if sendobj is None else list(sendobj)
+        if len(parts) != self.size:
+            raise UsageError(f"{what}: sendobj has {len(parts)} items: it has to have {self.size}, one for each task")
+        return parts
 
     def scan(self, sendobj: Any, op: Any = None) -> Any:
         """Combine the objects of the tasks up to this one."""
@@ -305,29 +372,46 @@ class Comm(NativeComm, ProgramMethods):
 
     def Bcast(self, buf: Any, root: int = 0) -> None:
         """Copy the buffer of `root` into the buffers of all other tasks."""
-        array = flat(buf, "buf")
-        found = self._call("Bcast", root).down(array)
-        if self.rank != root:
-            fill(array, found, f"task {root}")
+        array = self._as_target(buf, "buf")
+        plain = np.asarray(array)
+        found = self._broadcast("Bcast", plain, root, plain)
+        if self.rank != root and found is not array:
+            self._fill(array, found, self._group[root])
 
     def Reduce(self, sendbuf: Any, recvbuf: Any, op: Any = None, root: int = 0) -> None:
         """Combine the buffers of all tasks, element by element, into `recvbuf` of `root`."""
-        given = flat(recvbuf, "recvbuf").copy() if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
-        found = self._call("Reduce", root, op).up(given, for_buffers(op))
+        given = flat(recvbuf, "recvbuf") if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
+        combine = for_buffers(op)
+        if self.size > 2 and pieces.is_very_long(given) and isinstance(combine, np.ufunc):
+            tag = self._call("Reduce of a long buffer", root, op).tag
+            found = self._once(self._reduce_in_pieces, tag, given, checked(combine), root)
+        else:
+            found = self._call("Reduce", root, op).up(given, checked(combine))
         if self.rank == root:  # only now, because a program that catches the error has heard all messages of the call
             into = flat(recvbuf, "recvbuf")
             check_reduction(given, into)
             fill_reduced(into, found)
 
+    def _reduce_in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, root: int) -> Any:
+        self._together_now(tag, 0, operator.add)
+        return pieces.reduce(self, tag, given, combine, self._tree(), root)
+
     def _allreduce(self, sendbuf: Any, recvbuf: Any, op: Any) -> None:
         """Do the same as `Allreduce`, for any arguments."""
         (given, into), combine = self._buffers(sendbuf, recvbuf), for_buffers(op)
-        if given.nbytes >= LONG and len(set(self._tree().first_tasks)) > 2 and isinstance(combine, np.ufunc):
+        if given.nbytes >= pieces.LONG and self._tree().processes > 2 and isinstance(combine, np.ufunc):
             tag = self._numbered(describe("Allreduce of a long buffer", 0, name_of(op)))
-            found = self._once(in_pieces, self, tag, given, combine, self._tree())
+            check_writable(into)
+            found = self._once(self._in_pieces, tag, given, combine, into)
         else:
-            found = self._together(describe("Allreduce", 0, name_of(op)), given, combine)
-        fill_reduced(into, found)
+            found = self._together(describe("Allreduce", 0, name_of(op)), given, checked(combine))
+        if found is not into:
+            fill_reduced(into, found)
+
+    def _in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, out: NDArray[Any]) -> NDArray[Any]:
+        """Combine long contiguous arrays of all tasks into `out`, and return it."""
+        pieces.allreduce(self, tag, given.reshape(-1), checked(combine), self._tree(), out.reshape(-1))
+        return out
 
     def Reduce_scatter_block(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of all tasks, and divide the result evenly among them."""
@@ -359,66 +443,82 @@ class Comm(NativeComm, ProgramMethods):
     def Scan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of the tasks up to this one."""
         given, into = self._buffers(sendbuf, recvbuf)
-        fill_reduced(into, self._call("Scan", 0, op).scan(given, for_buffers(op)))
+        fill_reduced(into, self._call("Scan", 0, op).scan(given, checked(for_buffers(op))))
 
     def Exscan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of the tasks before this one. The first task keeps its `recvbuf`."""
         given, into = self._buffers(sendbuf, recvbuf)
-        found = self._call("Exscan", 0, op).shift(given, for_buffers(op))
+        found = self._call("Exscan", 0, op).shift(given, checked(for_buffers(op)))
         if self.rank:
             fill_reduced(into, found)
 
     def Gather(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
         """Concatenate the buffers of all tasks in `recvbuf` of `root`."""
-        own = None if is_in_place(sendbuf) else flat(sendbuf, "sendbuf").copy()
-        parts = self._call("Gather", root).up([own], operator.add)
-        if self.rank == root:
-            self._join(vector(recvbuf, self.size, "recvbuf"), parts)
+        self._gather(sendbuf, recvbuf, root, may_differ=False)
 
-    Gatherv = Gather
+    def Gatherv(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
+        """Do the same as `Gather`, for buffers of different sizes."""
+        self._gather(sendbuf, recvbuf, root, may_differ=True)
+
+    def _gather(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
+        parts = self._call("Gather", root).gather(None if is_in_place(sendbuf) else flat(sendbuf, "sendbuf"))
+        if parts is not None:
+            self._join(vector(recvbuf, self.size, "recvbuf", may_differ=may_differ), parts)
 
     def Allgather(self, sendbuf: Any, recvbuf: Any) -> None:
         """Concatenate the buffers of all tasks in `recvbuf` of each task."""
-        into = vector(recvbuf, self.size, "recvbuf")
-        own = into.part(self.rank) if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
-        self._join(into, self._together(_ALLGATHER_BUFFERS, [own.copy()], operator.add))
+        self._allgather(sendbuf, vector(recvbuf, self.size, "recvbuf", may_differ=False))
 
-    Allgatherv = Allgather
+    def Allgatherv(self, sendbuf: Any, recvbuf: Any) -> None:
+        """Do the same as `Allgather`, for buffers of different sizes."""
+        self._allgather(sendbuf, vector(recvbuf, self.size, "recvbuf", may_differ=True))
+
+    def _allgather(self, sendbuf: Any, into: Vector) -> None:
+        own = into.part(self.rank) if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
+        self._join(into, self._together(_ALLGATHER_BUFFERS, [own], operator.add))
 
     def Scatter(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
         """Divide the buffer of `root` among all tasks."""
-        call = self._call("Scatter", root)
-        if self.rank == root:
-            given = vector(sendbuf, self.size, "sendbuf")
-            found = call.deal([given.part(rank) for rank in range(self.size)])
-        else:
-            found = call.dealt()
-        if not is_in_place(recvbuf):
-            fill(flat(recvbuf, "recvbuf"), found, f"task {root}")
+        self._scatter(sendbuf, recvbuf, root, may_differ=False)
 
-    Scatterv = Scatter
+    def Scatterv(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
+        """Do the same as `Scatter`, for parts of different sizes."""
+        self._scatter(sendbuf, recvbuf, root, may_differ=True)
+
+    def _scatter(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
+        is_root = self.rank == root
+        parts = vector(sendbuf, self.size, "sendbuf", may_differ=may_differ).parts() if is_root else []
+        found = self._call("Scatter", root).scatter(parts)
+        if not (is_root and is_in_place(recvbuf)):
+            self._fill(flat(recvbuf, "recvbuf"), found, self._group[root])
 
     def Alltoall(self, sendbuf: Any, recvbuf: Any) -> None:
         """Send a part of the buffer to each task."""
-        into = vector(recvbuf, self.size, "recvbuf")
-        given = vector(into.array.copy() if is_in_place(sendbuf) else sendbuf, self.size, "sendbuf")
-        self._join(into, self._call("Alltoall").swap([given.part(rank) for rank in range(self.size)]))
+        self._alltoall(sendbuf, recvbuf, may_differ=False)
 
-    Alltoallv = Alltoall
+    def Alltoallv(self, sendbuf: Any, recvbuf: Any) -> None:
+        """Do the same as `Alltoall`, for parts of different sizes."""
+        self._alltoall(sendbuf, recvbuf, may_differ=True)
+
+    def _alltoall(self, sendbuf: Any, recvbuf: Any, *, may_differ: bool) -> None:
+        into = vector(recvbuf, self.size, "recvbuf", may_differ=may_differ)
+        given = into if is_in_place(sendbuf) else vector(sendbuf, self.size, "sendbuf", may_differ=may_differ)
+        self._join(into, self._call("Alltoall").alltoall(given.parts()))
 
     def _buffers(self, sendbuf: Any, recvbuf: Any) -> tuple[NDArray[Any], NDArray[Any]]:
         """Return the buffers of a reduction."""
         into = flat(recvbuf, "recvbuf")
         if is_in_place(sendbuf):
-            return into.copy(), into
+            return into, into
         given = flat(sendbuf, "sendbuf")
         check_reduction(given, into)
         return given, into
 
     def _join(self, into: Vector, parts: Sequence[Any]) -> None:
-        for rank, part in enumerate(parts):
-            if part is not None:
-                fill(into.part(rank), part, f"task {rank}")
+        """Fill a buffer. The own part comes first, because it may lie in the memory of that buffer."""
+        for rank in (*range(self.rank, self.size), *range(self.rank)):
+            if parts[rank] is not None:
+                self._fill(into.part(rank), parts[rank], self._group[rank])
 
     def _call(self, what: str, root: int = 0, op: Any = None) -> Collective:
         """Return a new call of a collective."""
@@ -427,11 +527,6 @@ class Comm(NativeComm, ProgramMethods):
         return Collective(self, self._numbered(describe(what, root, name_of(op))), root)
 
     # ---- for the compiled reductions ----
-
-    def _numbered(self, tag: int) -> int:
-        """Return the tag for the next call of a collective."""
-        self._calls += 1
-        return numbered(tag, self._calls)
 
     def _reduction(self, op: Any) -> tuple[int, Combine, int, Combine | None, bool]:
         """Return tag and function of `allreduce` and of `Allreduce`, and whether the former may change objects.
@@ -462,8 +557,9 @@ class Comm(NativeComm, ProgramMethods):
 
     def Dup(self, info: object = None) -> Comm:
         """Return a separate communicator of the same tasks."""
-        found = self.Split(0, self.rank)
+        found = self._split(type(self), 0, self.rank)
         assert found is not None
+        vars(found).update(vars(self), _name="")  # a grid stays a grid
         return found
 
     Clone = Dup
@@ -476,13 +572,15 @@ class Comm(NativeComm, ProgramMethods):
         return self._split(Comm, color, key) or comm_null()
 
     def _split(self, cls: type[C], color: int, key: int) -> C | None:
-        said = self.allgather((color, key, self.rank, self._next_context))
-        context = max(one[3] for one in said)
-        self._next_context = context + 2
+        mailbox = self._services.mailbox
+        said = self._together(_SPLIT, [(color, key, self.rank, mailbox.used_contexts())], operator.add)
         if color < 0:
             return None
-        group = [self._group[rank] for other, _, rank, _ in sorted(said, key=lambda one: one[1:3]) if other == color]
-        return cls(self._services, group, self._group[self.rank], context)
+        members = sorted(one for one in said if one[0] == color)
+        context = self._once(mailbox.allocate_context, reduce(operator.or_, (used for *_, used in members)))
+        found = cls(self._services, [self._group[rank] for _, _, rank, _ in members], self._group[self.rank], context)
+        found.rng = self.rng
+        return found
 
     def grid(self, dims: int | Sequence[int], periods: bool | Sequence[bool] = False) -> Grid:
         """Return a communicator of the same tasks, which form a grid.
@@ -500,7 +598,7 @@ class Comm(NativeComm, ProgramMethods):
             The product of `dims` is not the number of tasks.
         """
         extents = balanced(self.size, (0,) * dims if isinstance(dims, int) else dims)
-        rings = (periods,) * len(extents) if isinstance(periods, bool) else tuple(map(bool, periods))
+        rings = (periods,) * len(extents) if isinstance(periods, int) else tuple(map(bool, periods))
         if len(rings) != len(extents):
             raise UsageError(f"periods={periods!r} has {len(rings)} items, and the grid {len(extents)} dimensions")
         found = self._split(Grid, 0, self.rank)
@@ -512,7 +610,12 @@ class Comm(NativeComm, ProgramMethods):
         """Do the same as `grid`. No task changes its number. Those beyond the product of `dims` get `MPI.COMM_NULL`."""
         needed = prod(dims)
         members = self if not 0 < needed < self.size else self.Split(0 if self.rank < needed else -1, self.rank)
-        return members.grid(dims, False if periods is None else periods) if members else comm_null()
+        if not members:
+            return comm_null()  # type: ignore[no-any-return]
+        found = members.grid(dims, False if periods is None else periods)
+        if members is not self:
+            members.Free()
+        return found
 
     def Is_inter(self) -> bool:
         """Return False."""
@@ -535,9 +638,16 @@ class Comm(NativeComm, ProgramMethods):
     is_inter, is_intra = property(Is_inter), property(Is_intra)
 
     def Free(self) -> None:
-        """Do nothing. Python frees the communicator."""
+        """End the use of this communicator. That of the whole job stays usable."""
+        if self._context and not self._is_freed:
+            self._once(self._services.mailbox.free_context, self._context)
+            self._is_freed = True
 
     free = Disconnect = Free
+
+    def Abort(self, errorcode: int = 0) -> NoReturn:
+        """End the job on all processes, with `errorcode` as its status, or 1 in place of 0."""
+        raise SystemExit(errorcode or 1)
 
     def __getattr__(self, name: str) -> NoReturn:
         instead = instead_of(name)
@@ -565,11 +675,7 @@ class Grid(Comm, GridMethods):
         return proc_null() if source is None else source, proc_null() if dest is None else dest
 
 
-_BARRIER, _ALLGATHER, _ALLGATHER_BUFFERS = map(describe, ("barrier", "allgather", "Allgather"))
-
-
-def _nothing(left: None, right: None) -> None:
-    """Combine the values of `barrier`."""
+_BARRIER, _ALLGATHER, _ALLGATHER_BUFFERS, _SPLIT = map(describe, ("barrier", "allgather", "Allgather", "Split"))
 
 
 def _same(cls: type[Comm], *arguments: Any) -> Comm:

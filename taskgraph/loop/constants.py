@@ -38,3 +38,9 @@ def comm_null() -> Any:
     """Return the communicator of a task that belongs to none."""
     mpi = loaded()
     return None if mpi is None else mpi.COMM_NULL
+
+
+def in_place() -> Any:
+    """Return the send buffer that stands for the receive buffer."""
+    mpi = loaded()
+    return None if mpi is None else mpi.IN_PLACE

@@ -102,6 +102,13 @@ class ProgramMethods:
         start, stop = _start_and_stop(bounds)
         return StepRange(self, start, stop, label, sys._getframe(1))
 
+    def state(self, **names: Any) -> types.SimpleNamespace:
+        """Return a namespace with these attributes, for programs that prefer to have their state in one place.
+
+        It is kept like any other object that the loop uses. The values are not copied.
+        """
+        return types.SimpleNamespace(**names)
+
     def on_commit(self, function: Callable[..., object], *arguments: Any, **keywords: Any) -> None:
         """Call a function once the current step can no longer be undone. Use it to print, write files or send messages.
 

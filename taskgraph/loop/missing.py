@@ -10,7 +10,6 @@ _GROUPS = "use Split: its color says who belongs together"
 _BUFFERS = "leave it out: a send needs no buffer"
 
 _INSTEAD = {
-    "Abort": "raise an exception: it ends the job on all ranks",
     "Alltoallw": "use Alltoallv, or alltoall for objects",
     "Split_type": "use Split: tasks may move to another host",
     "Spawn": "give tg.run more tasks",

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
+from taskgraph.loop.buffers import check_buffers
 from taskgraph.loop.constants import loaded
 
 Combine = Callable[[Any, Any], Any]
@@ -49,7 +50,7 @@ _OWN = "an operation"
 
 def for_objects(op: Any) -> Combine:
     """Return the operation of a lower-case method. The default is ``+``, which joins lists."""
-    return operator.add if op is None else op  # an MPI.Op can be called
+    return operator.add if op is None or op is getattr(loaded(), "SUM", None) else op  # an MPI.Op can be called
 
 
 def may_change(op: Any) -> bool:
@@ -71,6 +72,16 @@ def for_buffers(op: Any) -> Combine:
                 return combine
         return _in_place(op, mpi)
     return op if isinstance(op, np.ufunc) else lambda a, b: op(a.copy(), b.copy())
+
+
+def checked(combine: Combine) -> Combine:
+    """Return an operation for buffers that refuses different ones."""
+
+    def check_and_combine(a: Any, b: Any) -> Any:
+        check_buffers(np.asarray(a), np.asarray(b))
+        return combine(a, b)
+
+    return check_and_combine
 
 
 def _in_place(op: Any, mpi: Any) -> Combine:

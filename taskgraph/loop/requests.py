@@ -5,11 +5,11 @@ from __future__ import annotations
 import ctypes
 import gc
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
 from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
-from taskgraph.loop.constants import loaded
+from taskgraph.loop.constants import any_source, loaded
 
 T = TypeVar("T")
 
@@ -26,11 +26,8 @@ class _Comm(Protocol):
     @property
     def _services(self) -> _Services: ...
     def _once(self, function: Callable[..., T], *arguments: Any) -> T: ...
-    def _expect(self, source: int | None, tag: int | None) -> int | None: ...
-    def Send(self, buf: Any, dest: int, tag: int = 0) -> None: ...
-    def _as_array(self, buffer: Any, argument: str) -> Any: ...
     def _as_target(self, buffer: Any, argument: str) -> Any: ...
-    def _fill_buffer(self, buffer: Any, message: TaskMessage) -> None: ...
+    def _fill(self, into: Any, value: object, source: int) -> None: ...
     def _fill_status(self, status: Any, message: TaskMessage | None) -> None: ...
 
 
@@ -39,32 +36,58 @@ class Message:
 
     def __init__(self, comm: _Comm, message: TaskMessage | None) -> None:
         self._comm = comm
-        self._letter = message
+        self._message = message
+        self._is_unread = True
+
+    def __bool__(self) -> bool:
+        """Return whether the value has yet to be received."""
+        return self._is_unread
+
+    def irecv(self) -> Request:
+        """Return a request for the object."""
+        return self.Irecv(None)
+
+    def Irecv(self, buf: Any) -> Request:
+        """Return a request that copies the value into a buffer."""
+        request = Request(self._comm, receives=True, buffer=buf)
+        request._message, self._message, self._is_unread = self._message, None, False
+        return request
 
     def recv(self, status: Any = None) -> Any:
         """Return the object."""
-        if status is not None:
-            self._comm._fill_status(status, self._letter)
-        return None if self._letter is None else self._letter.value
+        return self.irecv().wait(status)
 
     def Recv(self, buf: Any, status: Any = None) -> None:
         """Copy the value into a buffer."""
-        if self._letter is not None:
-            self._comm._fill_buffer(self._comm._as_array(buf, "buf"), self._letter)
-        if status is not None:
-            self._comm._fill_status(status, self._letter)
+        self.Irecv(buf).wait(status)
 
 
 class Request:
-    """A send or receive that may not be complete. A receive may stay open from one step to the next."""
+    """A send or receive that may not be complete. It may stay open from one step to the next.
 
-    def __init__(self, comm: _Comm, number: int | None, buffer: Any = None) -> None:
+    Parameters
+    ----------
+    number
+        The open receive in the mailbox that the request waits for: that of its value, or that of the acknowledgment of
+        a synchronous send. None: it waits for nothing.
+    receives
+        Whether it is a receive.
+    buffer
+        The buffer argument of an upper-case receive.
+    """
+
+    _message: TaskMessage | None = None
+    """The value, if it has left the mailbox already."""
+    _is_cancelled = False
+
+    def __init__(self, comm: _Comm, number: int | None = None, *, receives: bool = False, buffer: Any = None) -> None:
         self._comm = comm
         self._number = number
+        self._receives = receives
         self._buffer = buffer
-        self._value: object = None
         self._is_open = True
-        let_mpi4py_wait()
+        if not _known_to:
+            let_mpi4py_wait()
 
     def __bool__(self) -> bool:
         """Return whether the request is open. Once it is complete, it equals ``MPI.REQUEST_NULL``."""
@@ -76,31 +99,37 @@ class Request:
 
     __hash__ = object.__hash__
 
+    def _ask(self, method: Callable[..., T], *arguments: Any) -> T:
+        """Call a method of the mailbox."""
+        return self._comm._once(method, self._comm._services.mailbox, *arguments)
+
     def wait(self, status: Any = None) -> Any:
-        """Wait until the request is complete. Return the received object."""
-        if self._number is not None:
-            self._take(self._comm._once(self._comm._services.mailbox.wait, self._number), status)
-        self._is_open = False
-        return self._value
+        """Wait until the request is complete, and close it. Return the received object."""
+        message = self._message if self._number is None else self._ask(Mailbox.wait, self._number)
+        if status is not None:
+            self._describe(status, message)
+        buffer = self._buffer
+        self._is_open, self._number, self._message, self._buffer = False, None, None, None
+        if message is None or not self._receives:
+            return None
+        if buffer is None:
+            return message.value
+        return self._comm._fill(self._comm._as_target(buffer, "buf"), message.value, message.source)
+
+    def _describe(self, status: Any, message: TaskMessage | None) -> None:
+        """Fill a status. It is empty unless the request receives a value."""
+        has_value = self._is_open and self._receives and not self._is_cancelled
+        self._comm._fill_status(status, message if has_value else None)
+        if not has_value:
+            status.source = any_source()
+        if self._is_open and self._is_cancelled:
+            status.Set_cancelled(True)
 
     def test(self, status: Any = None) -> tuple[bool, Any]:
         """Return whether the request is complete, and the received object."""
-        if self._number is not None:
-            found = self._comm._once(self._comm._services.mailbox.arrived, self._number)
-            if found is None:
-                return False, None
-            self._take(found, status)
-        self._is_open = False
-        return True, self._value
-
-    def _take(self, found: TaskMessage, status: Any) -> None:
-        self._number = None
-        if self._buffer is None:
-            self._value = found.value
-        else:
-            self._comm._fill_buffer(self._buffer, found)
-        if status is not None:
-            self._comm._fill_status(status, found)
+        if self._number is not None and not self._ask(Mailbox.arrived, [self._number], False):
+            return False, None
+        return True, self.wait(status)
 
     def Wait(self, status: Any = None) -> bool:
         """Wait until the request is complete."""
@@ -111,69 +140,72 @@ class Request:
         """Return whether the request is complete."""
         return self.test(status)[0]
 
-    def Free(self) -> None:
-        """Do nothing. The request is complete, or `wait` has to be called."""
-
-    free = Free
+    def Get_status(self, status: Any = None) -> bool:
+        """Return whether the request is complete, and leave it open."""
+        message = self._message if self._number is None else self._ask(Mailbox.peek, self._number)
+        if message is None and self._number is not None:
+            return False
+        if message is not None and self._buffer is not None:
+            self._comm._fill(self._comm._as_target(self._buffer, "buf"), message.value, message.source)
+        if status is not None:
+            self._describe(status, message)
+        return True
 
     def Cancel(self) -> None:
-        """Raise `UsageError`: a value that arrives later would be lost."""
-        raise UsageError("a receive cannot be cancelled: receive with iprobe, and only what has arrived")
+        """Complete a receive without a value, unless one has arrived. The status of `wait` says which it was.
 
-    cancel = Cancel
+        A send is never cancelled.
+        """
+        if self._receives and self._number is not None and self._ask(Mailbox.cancel, self._number):
+            self._number, self._is_cancelled = None, True
+
+    def Free(self) -> None:
+        """Close the request without waiting for it."""
+        if not self.Test() and self._buffer is not None:
+            raise NotImplementedError("Free of an open receive is not implemented: call Wait or Cancel first")
+        self._is_open, self._number = False, None
+
+    get_status, cancel, free = Get_status, Cancel, Free
 
     @staticmethod
     def waitall(requests: Sequence[Request], statuses: Any = None) -> list[Any]:
         """Wait for all requests. Return the received objects."""
-        return [one.wait(None if statuses is None else statuses[at]) for at, one in enumerate(requests)]
+        if statuses is None:
+            return [one.wait() for one in requests]
+        if len(statuses) < len(requests):
+            statuses.extend(loaded().Status() for _ in range(len(requests) - len(statuses)))
+        return [one.wait(status) for one, status in zip(requests, statuses, strict=False)]
+
+    @staticmethod
+    def testall(requests: Sequence[Request], statuses: Any = None) -> tuple[bool, list[Any] | None]:
+        """Return whether all requests are complete, and in this case the received objects. Otherwise close none."""
+        if len(_complete(requests, wait=False) or ()) < sum(map(_is_open, requests)):
+            return False, None
+        return True, Request.waitall(requests, statuses)
 
     @staticmethod
     def waitany(requests: Sequence[Request], status: Any = None) -> tuple[int, Any]:
         """Wait for one of the open requests. Return its index and the received object."""
-        while True:
-            at, is_done, value = Request.testany(requests, status)
-            if is_done:
-                return at, value
-
-    @staticmethod
-    def testall(requests: Sequence[Request], statuses: Any = None) -> tuple[bool, list[Any] | None]:
-        """Return whether all requests are complete, and in this case the received objects."""
-        if all(one.test(None if statuses is None else statuses[at])[0] for at, one in enumerate(requests)):
-            return True, [getattr(one, "_value", None) for one in requests]
-        return False, None
+        places = _complete(requests, wait=True)
+        return (places[0], requests[places[0]].wait(status)) if places else (UNDEFINED, None)
 
     @staticmethod
     def testany(requests: Sequence[Request], status: Any = None) -> tuple[int, bool, Any]:
         """Return index and object of an open request that is complete. The second item is False if none is."""
-        waiting = [(at, one) for at, one in enumerate(requests) if _is_open(one)]
-        for at, one in waiting:
-            is_done, value = one.test(status)
-            if is_done:
-                return at, True, value
-        return UNDEFINED, not waiting, None
+        places = _complete(requests, wait=False)
+        return (places[0], True, requests[places[0]].wait(status)) if places else (UNDEFINED, places is None, None)
 
     @staticmethod
     def waitsome(requests: Sequence[Request], statuses: Any = None) -> tuple[list[int] | None, list[Any] | None]:
         """Wait until some of the open requests are complete. Return their indices and objects."""
-        while True:
-            found = Request.testsome(requests, statuses)
-            if found[0] != []:
-                return found
+        places = _complete(requests, wait=True)
+        return places, None if places is None else Request.waitall([requests[at] for at in places], statuses)
 
     @staticmethod
     def testsome(requests: Sequence[Request], statuses: Any = None) -> tuple[list[int] | None, list[Any] | None]:
         """Return indices and objects of the open requests that are complete. Both are None if none is open."""
-        waiting = [(at, one) for at, one in enumerate(requests) if _is_open(one)]
-        if not waiting:
-            return None, None
-        places: list[int] = []
-        values: list[Any] = []
-        for at, one in waiting:
-            is_done, value = one.test(None if statuses is None else statuses[len(places)])
-            if is_done:
-                places.append(at)
-                values.append(value)
-        return places, values
+        places = _complete(requests, wait=False)
+        return places, None if places is None else Request.waitall([requests[at] for at in places], statuses)
 
     @staticmethod
     def Waitall(requests: Sequence[Request], statuses: Any = None) -> bool:
@@ -208,25 +240,29 @@ class Request:
 
 
 class PersistentRequest(Request):
-    """A send or receive of a buffer that begins anew with each `Start`."""
+    """A send or receive of a buffer that begins anew with each `Start`, by a call of a method such as ``Isend``."""
 
-    def __init__(self, comm: _Comm, buffer: Any, peer: int | None, tag: int | None, *, receives: bool) -> None:
-        super().__init__(comm, None)
-        self._argument, self._peer, self._tag, self._receives = buffer, peer, tag, receives
+    def __init__(self, comm: _Comm, method: str, arguments: tuple[Any, ...]) -> None:
+        super().__init__(comm)
+        self._method, self._arguments = method, arguments
         self._is_open = False
 
     def __bool__(self) -> bool:
-        """Return True: the request can be started again."""
-        return True
+        """Return whether the request can be started: `Free` has not been called."""
+        return bool(self._arguments)
 
     def Start(self) -> None:
         """Send the buffer, or open a receive for it."""
-        if self._receives:
-            self._buffer = self._comm._as_target(self._argument, "buf")
-            self._number = self._comm._expect(self._peer, self._tag)
-        else:
-            self._comm.Send(self._argument, cast(int, self._peer), cast(int, self._tag))
-        self._is_open = True
+        if not self or self._number is not None:
+            raise UsageError("Start of a request that is open or freed: call Wait before Start, and Free at the end")
+        vars(self).update(vars(getattr(self._comm, self._method)(*self._arguments)), _is_cancelled=False)
+
+    def Free(self) -> None:
+        """Close the request for good."""
+        super().Free()
+        self._arguments = ()
+
+    free = Free
 
     @staticmethod
     def Startall(requests: Sequence[PersistentRequest]) -> None:
@@ -238,6 +274,16 @@ class PersistentRequest(Request):
 def _is_open(request: Any) -> bool:
     """Return whether a request is open. ``MPI.REQUEST_NULL`` is not."""
     return isinstance(request, Request) and request._is_open
+
+
+def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
+    """Return the indices of the open requests that are complete, or None if none is open. `wait` waits for one."""
+    numbers = {at: one._number for at, one in enumerate(requests) if _is_open(one)}
+    if not numbers:
+        return None
+    awaited = [number for number in numbers.values() if number is not None]
+    arrived = {None, *requests[min(numbers)]._ask(Mailbox.arrived, awaited, wait and len(awaited) == len(numbers))}
+    return [at for at, number in numbers.items() if number in arrived]
 
 
 _known_to: list[Any] = []
@@ -254,13 +300,15 @@ def let_mpi4py_wait() -> None:
         for name, function in vars(own).items():
             if isinstance(function, staticmethod):
                 names[name] = staticmethod(_for_both(getattr(theirs, name), getattr(own, name)))
+            elif name in ("wait", "Wait", "test", "Test", "Start"):  # as in `MPI.Request.Wait(request)`
+                names[name] = _for_both(getattr(theirs, name), function)
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(theirs))
         _known_to.append(theirs)
 
 
 def _for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:
-    def call(requests: Sequence[Any], *arguments: Any, **keywords: Any) -> T:
-        is_own = any(isinstance(one, Request) for one in requests)
+    def call(requests: Any, *arguments: Any, **keywords: Any) -> T:
+        is_own = any(isinstance(one, Request) for one in (requests if hasattr(requests, "__len__") else [requests]))
         return (own if is_own else theirs)(requests, *arguments, **keywords)
 
     return call

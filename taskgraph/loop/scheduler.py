@@ -16,6 +16,7 @@ from operator import itemgetter
 from typing import Any, Protocol, TextIO
 
 from taskgraph.errors import GraphError
+from taskgraph.loop.collectives import describe_tag
 from taskgraph.loop.constants import ANY
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.turns import TurnThread
@@ -167,7 +168,7 @@ class Scheduler:
         self._detector = QuiescenceDetector(self._index, self._ranks)
         self._verdict: Verdict | None = None
         self._is_probe_wanted = False
-        self._reports: list[tuple[int, int | None, str]] = []
+        self._reports: list[tuple[int, list[tuple[int, int]], str]] = []
         self._num_reports = 0
         self._began = time.monotonic()
         self._was_boundary_wanted = False
@@ -463,9 +464,21 @@ class Scheduler:
         (state,), self._verdict = self._verdict, None
         if state is Quiescence.DEADLOCK:
             self._report()
+        self._check_collectives()
         if self._stopped_at is None:  # no task of this rank has stopped before a step
             self._stopped_at = time.monotonic()
         return state
+
+    def _check_collectives(self) -> None:
+        """Raise `GraphError` if a task has returned without a collective that others have called."""
+        for task in self._tasks.values():
+            message = task.mailbox.unread_collective if task.thread.is_done else None
+            if message is not None:
+                self._messenger.runs(task.id)
+                raise GraphError(
+                    f"task {message.source} called {describe_tag(message.tag)}, and task {task.id} has ended without "
+                    "this call: all tasks have to call the same collectives, with the same root"
+                )
 
     def _warn(self) -> None:
         """Warn about a task of this rank that prevents boundaries, because it waits somewhere else than in a step."""
@@ -489,7 +502,7 @@ class Scheduler:
         It also names those awaited tasks that have ended: they are usually the cause.
         """
         reports = [
-            (task.id, None, "has ended") if task.thread.is_done else (task.id, task.mailbox.awaits[0], task.waits_for())
+            (task.id, task.mailbox.awaits, "has ended" if task.thread.is_done else task.waits_for())
             for task in self._tasks.values()
         ]
         if self._index:
@@ -501,11 +514,9 @@ class Scheduler:
             self._messenger.wait()
             self._take_in()
         reports = sorted([*reports, *self._reports], key=itemgetter(0))
-        awaited = {source for _, source, _ in reports}
+        awaited = {source for _, awaits, _ in reports for source, _ in awaits}
         told = [
-            f"task {task} {state}"
-            for task, source, state in reports
-            if source is not None or task in awaited or ANY in awaited
+            f"task {task} {state}" for task, awaits, state in reports if awaits or task in awaited or ANY in awaited
         ]
         self._messenger.runs(min(self._tasks))  # else the error would name the epoch, which people do not count
         raise GraphError("no task can go on: each waits for a value that nobody sends: " + "; ".join(told))

@@ -7,6 +7,7 @@ nothing.
 
 from __future__ import annotations
 
+import linecache
 import logging
 import os
 import sys
@@ -148,6 +149,7 @@ class LoopTask(Task):
         self.id = task_id
         self.arguments = program.arguments if config.checkpoint is not None else None
         self._program = program
+        self._seed = config.seed
         self._rehearses = bool(config.rehearse)
         self._lists_state = bool(config.list_state) and task_id == 0
         self._has_warned = self._has_warned_of_state = False
@@ -254,8 +256,10 @@ class LoopTask(Task):
         self._program.late_imports.begin(self.id, self._then.modules)
         for name in self._then.loggers:
             logging.getLogger(name)
+        comm = Comm(self, range(self._num_tasks), self.id)
+        comm.rng = np.random.default_rng(np.random.SeedSequence(self._seed, spawn_key=(self.id,)))
         try:
-            return self._program.run(Comm(self, range(self._num_tasks), self.id))
+            return self._program.run(comm)
         except SystemExit as ended:
             if ended.code:
                 raise
@@ -441,12 +445,18 @@ class LoopTask(Task):
         self._steps_before_loop = 0
 
     def waits_for(self) -> str:
-        """Say what the task waits for, in which line, and in which step."""
-        source, tag_ = self.mailbox.awaits
-        whom = "any task" if source < 0 else f"task {source}"
-        tag = "" if tag_ < 0 else f" with tag {tag_}"
-        step = f" in {self.count}" if self.is_in_loop else ""
-        return f"waits for a value of {whom}{tag}{self._place()}{step}"
+        """Say what the task waits for, in which line and step, and with which call."""
+        awaited = dict.fromkeys(
+            ("any task" if source < 0 else f"task {source}") + ("" if tag < 0 else f" with tag {tag}")
+            for source, tag in self.mailbox.awaits
+        )
+        said = f"waits for {' or '.join(awaited)}"
+        frame = self._frame()
+        if frame is None:
+            return said
+        path, step = frame.f_code.co_filename, f" in {self.count}" if self.is_in_loop else ""
+        line = linecache.getline(path, frame.f_lineno).strip()
+        return f"{said} in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
 
     def _frame(self) -> types.FrameType | None:
         """Return the frame of the user's code that the task executes."""
@@ -454,11 +464,6 @@ class LoopTask(Task):
         while frame is not None and frame.f_globals.get("__name__", "").startswith("taskgraph."):
             frame = frame.f_back
         return frame
-
-    def _place(self) -> str:
-        """Return the line of the user's code that the task executes."""
-        frame = self._frame()
-        return "" if frame is None else f" in line {frame.f_lineno} of {os.path.basename(frame.f_code.co_filename)}"
 
     # ---- for the mailbox, in the thread of the task ----
 

@@ -26,7 +26,7 @@ MAX_FRAMES = 256
 MAX_DTYPES = 256
 """Number of dtypes cached in each direction."""
 
-_PLAIN = frozenset({int, float, complex, str, bytes, bool, type(None)})
+_PLAIN = frozenset({int, float, complex, str, bytes, bool, type(None), np.float64, np.int64})
 
 
 class Codec:
@@ -44,6 +44,8 @@ class Codec:
         ------
         CannotPickle
         """
+        if type(value) in _PLAIN:
+            return [pickle.dumps(value, 5)]
         beside: list[bytearray] = []
         stream = io.BytesIO()
 

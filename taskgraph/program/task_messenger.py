@@ -13,8 +13,6 @@ from taskgraph.ids import Rank, TaskId
 
 MOST_TASKS = 1 << 24
 """Number of tasks that can send messages."""
-MOST_CONTEXTS = (1 << 15) - 1
-"""Number of communicators that a job can have."""
 MOST_TAG = (1 << 31) - 1
 
 T = TypeVar("T")

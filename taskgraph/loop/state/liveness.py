@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import sys
 from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType
@@ -72,7 +73,9 @@ def assigned_after(code: CodeType, offset: int) -> frozenset[str]:
     return frozenset().union(*(_accesses(instructions[at])[1] for at in seen))
 
 
-_RECEIVES = frozenset({"recv", "Recv", "probe", "Probe", "mprobe", "Mprobe", "wait", "Wait"})
+_RECEIVES = frozenset(
+    {"recv", "Recv", "probe", "Probe", "mprobe", "Mprobe", "wait", "Wait", "waitany", "Waitany", "waitsome", "Waitsome"}
+)
 _LOADS = ("LOAD_", "PUSH_NULL", "KW_NAMES", "PRECALL", "BUILD_TUPLE", "BUILD_LIST", "CACHE", "EXTENDED_ARG", "NOP")
 
 
@@ -92,8 +95,15 @@ def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
     if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # the number of the step
         return False
     before = instructions[start + 1 : here]
-    names = {one.argval for one in before if one.opname in ("LOAD_METHOD", "LOAD_ATTR")}
-    return bool(names & _RECEIVES) and all(one.opname.startswith(_LOADS) for one in before)
+    called = [one.argval for one in before if _loads_method(one)][-1:]
+    return not _RECEIVES.isdisjoint(called) and all(one.opname.startswith(_LOADS) for one in before)
+
+
+def _loads_method(instruction: dis.Instruction) -> bool:
+    """Return whether an instruction loads an attribute in order to call it."""
+    if sys.version_info >= (3, 12):
+        return instruction.opname == "LOAD_ATTR" and bool((instruction.arg or 0) & 1)
+    return instruction.opname == "LOAD_METHOD"
 
 
 @lru_cache(256)
