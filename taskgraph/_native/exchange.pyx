@@ -6,6 +6,8 @@ Python does not allow this for iterators, which only go forward, and needs long 
 from cpython.object cimport PyObject
 from libc.string cimport memcpy
 
+from io import TextIOWrapper
+
 cdef extern from "Python.h":
     bint PyObject_GC_IsTracked(object)
     void PyObject_GC_Track(object)
@@ -20,7 +22,7 @@ cdef enum:
 
 
 def exchange(first, second):
-    """Give each of two objects the content of the other.
+    """Give each of two objects the content of the other. Two text files keep their attributes.
 
     Raises
     ------
@@ -36,7 +38,10 @@ def exchange(first, second):
     cdef char between[LARGEST]
     if cls is not type(second):
         raise TypeError(f"{cls.__name__} is not {type(second).__name__}")
-    if kind.tp_itemsize or kind.tp_dictoffset or kind.tp_weaklistoffset or size > LARGEST:
+    if cls is TextIOWrapper:        # its fields lie before these two
+        size = min(kind.tp_dictoffset, kind.tp_weaklistoffset) - sizeof(PyObject)
+        assert 0 < size <= LARGEST
+    elif kind.tp_itemsize or kind.tp_dictoffset or kind.tp_weaklistoffset or size > LARGEST:
         raise TypeError(f"objects of type {cls.__name__} do not consist of their fields alone")
     if cls is dict and (last_of(one, size) != NULL or last_of(other, size) != NULL):    # `ma_values`
         raise TypeError("a dictionary shares its keys with others")

@@ -71,6 +71,8 @@ class LogFile:
         Whether `close` was called.
     """
 
+    __slots__ = ("__dict__", "__weakref__", "_task")  # a program that follows `vars` shall not find all of taskgraph
+
     def __init__(self, task: Writer, name: str, encoding: str | None) -> None:
         self._task = task
         self.name = name

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import sys
 import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
-
-import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.logs import LogFile
@@ -173,6 +172,7 @@ def _start_and_stop(bounds: tuple[int | None, ...]) -> tuple[int, int | None]:
     if len(bounds) > 2:
         raise UsageError(f"{said}: comm.steps counts by one: give it the number of steps, and multiply in the loop")
     start, stop = (0, *bounds) if len(bounds) == 1 else bounds or (0, None)
-    if not isinstance(start, int | np.integer) or not isinstance(stop, int | np.integer | None):
-        raise UsageError(f"{said}: the number of steps has to be an integer")
-    return int(start), None if stop is None else int(stop)
+    try:
+        return operator.index(start), None if stop is None else operator.index(stop)  # type: ignore[arg-type]
+    except TypeError:
+        raise UsageError(f"{said}: the number of steps has to be an integer") from None

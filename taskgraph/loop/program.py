@@ -25,6 +25,7 @@ from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import ProcessWide
 from taskgraph.loop.state.sharing import share, share_module
 from taskgraph.loop.state.side_effects import LogHandlers, StartMethod, TemporaryDirectories
+from taskgraph.loop.state.standard_input import StandardInput
 from taskgraph.loop.step_counts import without_counts
 from taskgraph.program.inputs import describe
 
@@ -49,6 +50,8 @@ class Program:
         What the function may change in the process, and does again after a restart.
     start_method
         How `multiprocessing` starts processes. Each task may set it once.
+    standard_input
+        What tasks find in `sys.stdin`.
     data_outside
         Checksums of the arrays at module level, at the start of the first loop.
     private
@@ -104,6 +107,7 @@ class Program:
             partial(share_module, plain.__module__, self.private), self.private, self.process_wide
         )
         self.late_imports.after_import = let_mpi4py_wait
+        self.standard_input = StandardInput()
         self.start_method = StartMethod()
         self.settings = LogHandlers(), TemporaryDirectories()
 

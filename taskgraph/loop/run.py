@@ -19,6 +19,7 @@ from taskgraph.job import Job
 from taskgraph.loop.program import Program
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.state.executors import leave_executors, watch_executors
+from taskgraph.loop.state.exit_handlers import ExitHandlers
 from taskgraph.loop.state.first_answers import stop_answering
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.same_start import keep_differing
@@ -156,15 +157,23 @@ def run(
         )
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
+    return _start(job, program)
+
+
+def _start(job: _LoopJob, program: Program) -> Any:
+    """Run a program, and give the process back to the script. Return the result of task 0, if it has run here."""
 
     def build(task_id: TaskId) -> LoopTask:
-        task = job.made[task_id] = LoopTask(task_id, program, config)
+        task = job.made[task_id] = LoopTask(task_id, program, job.config)
         return task
 
     job.set_task_builder(build)
     job.private = program.private
     before, own_figures = generators.begin_job(), figures.take()
     watch_executors()
+    exit_handlers = ExitHandlers()
+    exit_handlers.begin()
+    program.standard_input.begin()
     try:
         status = job.start()
     except Exception as error:
@@ -183,6 +192,8 @@ def run(
         allow_files()
         stop_answering()
         leave_executors()
+        exit_handlers.end()
+        program.standard_input.end()
     if status:
         raise SystemExit(status)
     return job.made[0].result if 0 in job.made else None

@@ -214,6 +214,8 @@ class LoopTask(Task):
 
     def _run(self) -> None:
         allow_files(threading.get_ident())
+        if self._restarted:
+            self._program.standard_input.refuse()
         if self._restarted and not self._may_have_changed:
             hide_files(threading.get_ident(), self._then.time or self._program.began, self._restarted)
             if not self._replays:  # no snapshot says what it has found
@@ -688,7 +690,9 @@ class LoopTask(Task):
         return self.once(self._logs.tell, path)
 
     def close_log(self, path: str) -> None:
-        """Close a file."""
+        """Close a file. The end of the function has done so already, if a handler of `atexit` calls this."""
+        if self.thread.is_done:
+            return
         self.thread.check()
         if not self._replays:
             self._logs.close(path)

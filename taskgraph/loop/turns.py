@@ -115,8 +115,8 @@ class TurnThread:
         """
         if threading.get_ident() != self._ident:
             raise UsageError(
-                "comm was called in another thread than the function of the program, or by a function that was given "
-                "to comm.on_commit: let the function itself call comm"
+                "comm was called in another thread than the function of the program, after its end, or by a function "
+                "that was given to comm.on_commit: let the function itself call comm"
             )
         if not self._is_dropped:
             return

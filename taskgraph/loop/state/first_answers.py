@@ -19,6 +19,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from copy import copy
 from datetime import date, datetime
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -375,13 +376,13 @@ def _candidate_names() -> Iterator[str]:
     return iter(lambda: answers.once(f"temporary name in {place}", lambda: next(names)), None)
 
 
-def _once(what: str, function: Callable[..., T]) -> Callable[..., T]:
+def as_the_first_time(what: str, function: Callable[..., T]) -> Callable[..., T]:
     """Return a function that returns the same as the first time."""
 
     def returns(*arguments: Any, **keywords: Any) -> T:
         if (asked := _asked()) is None:
             return function(*arguments, **keywords)
-        return asked[0].once(f"{what} in {asked[1]}", lambda: function(*arguments, **keywords))
+        return copy(asked[0].once(f"{what} in {asked[1]}", lambda: function(*arguments, **keywords)))
 
     return returns
 
@@ -389,7 +390,9 @@ def _once(what: str, function: Callable[..., T]) -> Callable[..., T]:
 def _clock(cls: type, name: str) -> Any:
     """Return a method that returns the time of the first time, such as `datetime.now`."""
     now = vars(cls)[name]
-    return classmethod(_once(name, lambda cls, *arguments, **keywords: now.__get__(None, cls)(*arguments, **keywords)))
+    return classmethod(
+        as_the_first_time(name, lambda cls, *arguments, **keywords: now.__get__(None, cls)(*arguments, **keywords))
+    )
 
 
 def _assign(owner: Any, name: str, value: Any) -> None:
@@ -410,11 +413,11 @@ _OWN: dict[tuple[Any, str], Any] = {
     (os, "remove"): _removes(os.remove),
     (os, "unlink"): _removes(os.unlink),
     (shutil, "rmtree"): _removes(shutil.rmtree),
-    (os, "urandom"): _once("bytes", os.urandom),
+    (os, "urandom"): as_the_first_time("bytes", os.urandom),
     (tempfile, "_get_candidate_names"): _candidate_names,
-    (np.random.bit_generator, "randbits"): _once("seed", np.random.bit_generator.randbits),  # type: ignore[attr-defined]
-    (time, "time"): _once("time", time.time),
-    (time, "strftime"): _once("date", time.strftime),
+    (np.random.bit_generator, "randbits"): as_the_first_time("seed", np.random.bit_generator.randbits),  # type: ignore[attr-defined]
+    (time, "time"): as_the_first_time("time", time.time),
+    (time, "strftime"): as_the_first_time("date", time.strftime),
     (datetime, "now"): _clock(datetime, "now"),
     (datetime, "utcnow"): _clock(datetime, "utcnow"),
     (date, "today"): _clock(date, "today"),

@@ -105,7 +105,7 @@ class Globals:
         self._seen.add(id(module))
         names = vars(module)
         self.modules[module.__name__] = module
-        for name, value in list(names.items()):
+        for name, value in sorted(names.items()):  # `from numpy import *` has another order in each process
             if name[:2] != "__" and not is_found_by_name(value):
                 self._add_value(value)
                 if not isinstance(value, types.FunctionType | type):

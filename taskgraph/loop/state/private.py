@@ -41,6 +41,8 @@ _PLAIN, _MANY = (dict, list), 100
 
 _LONG_S, _MUCH = 1.0, 0.2
 """If exchanges have taken more seconds, and a larger part of the time, the user is told how to avoid them."""
+_WORTH_MOVING = 1 << 14
+"""No object with fewer bytes is named then."""
 
 Contents = Mapping[str, tuple[type | None, Any]]
 """The content of objects, by path, and the class that the program has given them by ``__class__``, or None."""
@@ -220,6 +222,8 @@ class PrivateValues:
             return
         self._has_warned = True
         largest = max(self._starts, key=lambda one: max(sys.getsizeof(one.value), _bytes_of(one.value)))
+        if max(sys.getsizeof(largest.value), _bytes_of(largest.value)) < _WORTH_MOVING:
+            return  # the tasks take turns very often, and no object is to blame
         log.warning(
             "%.0f %% of the time goes into exchanging what tasks of this process have at module level, such as %s: "
             "make or load it in the function, or make an array read-only by array.flags.writeable = False",
