@@ -7,8 +7,12 @@ There are two ranks with one task each. Blocks with `comm` and blocks with mpi4p
 machine's speed affects both. Each ratio is the median of the ratios of the blocks.
 
 values      an array goes back and forth: send and recv, and Send and Recv of mpi4py
+buffers     the same by Send and Recv of both
+requests    both ranks exchange arrays by Irecv, Isend and Wait
+sums        allreduce of an array, and Allreduce of mpi4py
 reductions  Allreduce of both
-heat        a stencil on a square of each rank, with its state copied to another host; one run after the other
+heat        a stencil on a square of each rank, with its state copied to another host; one run after the other. It also
+            prints where the time of a step goes.
 grain       the shortest time that a step may compute if half of the time shall be spent on that (in Task Bench: METG)
 """
 
@@ -26,8 +30,8 @@ from launch import as_ranks, report
 import taskgraph as tg
 
 SIZES = [8, 512, 4096, 16384, 65536, 1 << 18, 1 << 20, 1 << 22, 1 << 24, 1 << 26]
-REDUCED = [8, 4096, 65536, 1 << 20]
-SQUARES = {128: 5000, 1024: 1000}
+FEWER = [8, 4096, 65536, 1 << 20]
+SQUARES = {128: 30_000, 1024: 1500}
 """Edge of the square of a rank, and number of steps."""
 
 GRAINS = [1e-6 * 1.5**power for power in range(10)]
@@ -43,6 +47,7 @@ def median_of(pairs):
 
 def seconds_for(call, comm, calls):
     """Return the time of one call, when both ranks are ready."""
+    call()  # the side that comes first would find the arrays outside of the caches
     comm.Barrier()
     start = time.perf_counter()
     for _ in range(calls):
@@ -57,12 +62,12 @@ def world():
     """Return the methods of `MPI.COMM_WORLD`. A loop program may not look them up there, because tasks may move."""
     from mpi4py import MPI
 
-    names = ("Send", "Recv", "Sendrecv", "Allreduce", "Barrier")
-    methods = {name: functools.partial(getattr(MPI.Intracomm, name), MPI.COMM_WORLD) for name in names}
+    names = ("Send", "Recv", "Isend", "Irecv", "Sendrecv", "Allreduce", "Barrier")
+    methods = {name: getattr(MPI.Intracomm, name).__get__(MPI.COMM_WORLD) for name in names}
     return types.SimpleNamespace(rank=MPI.Intracomm.Get_rank(MPI.COMM_WORLD), **methods)
 
 
-def back_and_forth(comm, array):
+def back_and_forth(comm, array, into):
     other = 1 - comm.rank
     if comm.rank == 0:
         comm.send(array, other)
@@ -72,7 +77,7 @@ def back_and_forth(comm, array):
         comm.send(array, other)
 
 
-def back_and_forth_by_hand(comm, array, into):
+def back_and_forth_in_buffers(comm, array, into):
     other = 1 - comm.rank
     if comm.rank == 0:
         comm.Send(array, other)
@@ -82,7 +87,21 @@ def back_and_forth_by_hand(comm, array, into):
         comm.Send(array, other)
 
 
-def measured(comm, sizes, what, blocks):
+def exchange_by_requests(comm, array, into):
+    other = 1 - comm.rank
+    for request in comm.Irecv(into, other), comm.Isend(array, other):
+        request.Wait()
+
+
+def add(comm, array, into):
+    comm.allreduce(array)
+
+
+def add_in_buffers(comm, array, into):
+    comm.Allreduce(array, into)
+
+
+def measured(comm, sizes, ours, by_hand, blocks):
     """Return for each size the medians of the times with `comm` and with mpi4py, and of their ratios."""
 
     mpi4py = world()
@@ -91,19 +110,9 @@ def measured(comm, sizes, what, blocks):
     for step in comm.steps(len(sizes) * blocks):
         nbytes = sizes[step // blocks]
         array, into = np.ones(nbytes // 8), np.ones(nbytes // 8)
-        calls = int(np.clip((1 << 24) / nbytes, 1, 500))
-        if what == "values":
-            ours = seconds_for(lambda array=array: back_and_forth(comm, array), comm, calls) / 2
-            by_hand = seconds_for(
-                lambda array=array, into=into: back_and_forth_by_hand(mpi4py, array, into), comm, calls
-            )
-            times.append((ours, by_hand / 2))
-        else:
-            pair = [
-                seconds_for(lambda one=one, array=array, into=into: one.Allreduce(array, into), comm, calls)
-                for one in (comm, mpi4py)
-            ]
-            times.append(tuple(pair))
+        calls = int(np.clip((1 << 25) / nbytes, 2, 1000))
+        both = functools.partial(ours, comm, array, into), functools.partial(by_hand, mpi4py, array, into)
+        times.append([seconds_for(call, comm, calls) for call in both])
         if len(times) == blocks:
             found[nbytes] = median_of(times[WARM_UP:])
             times = []
@@ -129,24 +138,25 @@ def exchange(comm, field):
     comm.Sendrecv(field[-2], other, 2, field[0], other, 2)
 
 
+def steps_of(comm, steps):
+    return comm.steps(steps) if hasattr(comm, "steps") else range(steps)
+
+
 def heat(comm, edge, steps):
+    """Return a checksum, and the time of a step: all of it, the exchange, the computation, and the rest."""
     field, new = np.random.default_rng(comm.rank).random((edge + 2, edge + 2)), np.zeros((edge, edge))
+    clock, exchanging, computing = time.perf_counter, 0.0, 0.0
     comm.Barrier()
-    start = time.perf_counter()
-    for _ in comm.steps(steps):
+    start = clock()
+    for _ in steps_of(comm, steps):
+        began = clock()
         exchange(comm, field)
+        exchanged = clock()
         diffuse(field, new)
-    return (time.perf_counter() - start) / steps, float(comm.allreduce(field.sum()))
-
-
-def heat_by_hand(comm, edge, steps):
-    field, new = np.random.default_rng(comm.rank).random((edge + 2, edge + 2)), np.zeros((edge, edge))
-    comm.Barrier()
-    start = time.perf_counter()
-    for _ in range(steps):
-        exchange(comm, field)
-        diffuse(field, new)
-    return (time.perf_counter() - start) / steps, float(comm.allreduce(field.sum()))
+        exchanging, computing = exchanging + exchanged - began, computing + clock() - exchanged
+    whole = clock() - start
+    seconds = np.array([whole, exchanging, computing, whole - exchanging - computing])
+    return float(comm.allreduce(field.sum())), comm.allreduce(seconds) / (comm.size * steps)
 
 
 # ---- the smallest grain ----
@@ -158,20 +168,7 @@ def stencil(comm, steps, grain):
     mine, its = points
     comm.Barrier()
     start = clock()
-    for _ in comm.steps(steps):
-        comm.Sendrecv(mine, other, 0, its, other, 0)
-        end = clock() + grain
-        while clock() < end:
-            pass
-    return (clock() - start) / steps
-
-
-def stencil_by_hand(comm, steps, grain):
-    other, clock, points = 1 - comm.rank, time.perf_counter, np.zeros((2, 2))
-    mine, its = points
-    comm.Barrier()
-    start = clock()
-    for _ in range(steps):
+    for _ in steps_of(comm, steps):
         comm.Sendrecv(mine, other, 0, its, other, 0)
         end = clock() + grain
         while clock() < end:
@@ -196,8 +193,8 @@ def show(what, ours, by_hand, ratio):
     return round(ratio, 3)
 
 
-def calls(what, name, sizes, options):
-    found = tg.run(measured, args=(sizes, what, options.blocks + WARM_UP), **JOB) or {}
+def calls(name, sizes, ours, by_hand, options):
+    found = tg.run(measured, args=(sizes, ours, by_hand, options.blocks + WARM_UP), **JOB) or {}
     return {nbytes: show(f"{name} {nbytes}", *figures) for nbytes, figures in found.items()}
 
 
@@ -209,12 +206,15 @@ def heats(options):
         pairs = []
         for _ in range(options.rounds):
             ours = tg.run(heat, args=(edge, steps), backups=1, ranks_per_host=1, **JOB)
-            by_hand = heat_by_hand(MPI.COMM_WORLD, edge, steps)
+            by_hand = heat(MPI.COMM_WORLD, edge, steps)
             if ours is not None:
-                assert ours[1] == by_hand[1]
-                pairs.append((ours[0], by_hand[0]))
+                assert ours[0] == by_hand[0]
+                pairs.append((ours[1], by_hand[1]))
         if pairs:
-            found[edge] = show(f"heat {edge} x {edge}", *median_of(pairs))
+            whole, *parts = np.moveaxis(pairs, 2, 0)
+            found[edge] = show(f"heat {edge} x {edge}", *median_of(whole))
+            for name, part in zip(("exchange", "computation", "between steps"), parts, strict=True):
+                show(name, *median_of(part))
     return found
 
 
@@ -225,7 +225,7 @@ def stencils(comm):
     for grain in GRAINS:
         steps = int(0.2 / (grain + 1e-6))  # beginning and ending a loop takes a millisecond
         ours[grain] = stencil(comm, steps, grain)
-        by_hand[grain] = stencil_by_hand(world(), steps, grain)
+        by_hand[grain] = stencil(world(), steps, grain)
     return ours, by_hand
 
 
@@ -236,8 +236,11 @@ def grains(options):
 
 
 PARTS = {
-    "values": lambda options: calls("values", "send, recv", SIZES, options),
-    "reductions": lambda options: calls("reductions", "Allreduce", REDUCED, options),
+    "values": functools.partial(calls, "send, recv", SIZES, back_and_forth, back_and_forth_in_buffers),
+    "buffers": functools.partial(calls, "Send, Recv", FEWER, back_and_forth_in_buffers, back_and_forth_in_buffers),
+    "requests": functools.partial(calls, "Isend, Irecv", FEWER, exchange_by_requests, exchange_by_requests),
+    "sums": functools.partial(calls, "allreduce", FEWER, add, add_in_buffers),
+    "reductions": functools.partial(calls, "Allreduce", FEWER, add_in_buffers, add_in_buffers),
     "heat": heats,
     "grain": grains,
 }
@@ -247,7 +250,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"what to measure: {', '.join(PARTS)} (all)")
     parser.add_argument("--blocks", type=int, default=15, help="blocks of calls of each size (%(default)s)")
-    parser.add_argument("--rounds", type=int, default=3, help="runs of heat and grain (%(default)s)")
+    parser.add_argument("--rounds", type=int, default=5, help="runs of heat and grain (%(default)s)")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"{', '.join(sorted(unknown))}: the parts are {', '.join(PARTS)}")

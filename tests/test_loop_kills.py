@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
+import textwrap
+
 import pytest
 
 ALL = """
@@ -200,3 +205,77 @@ def test_a_task_that_moves_to_another_process_finds_all_that_it_had(mpirun, tmp_
     done = mpirun.run(ALL, ranks=3, ulfm=True, cwd=tmp_path, args=[program], env=env)
     assert "1 failure survived" in done.stderr, done
     assert found in done.stdout, done
+
+
+IMPORTS_ALL = """
+    import atexit, time
+    from numpy import *
+    import taskgraph as tg
+
+    def program(comm):
+        rows = []
+        atexit.register(lambda: comm.rank or print(len(rows), "rows"))
+        atexit.unregister(atexit.register(lambda: print("never")))
+        for step in comm.steps(array(60)):
+            rows.append(comm.allreduce(sum(ones(3))))
+            time.sleep(0.01)
+
+    tg.run(program, progress="off")
+"""
+
+
+def test_a_script_may_import_all_of_numpy_and_report_at_its_exit(mpirun):
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 step=50", "PYTHONHASHSEED": "random"}
+    done = mpirun.run(IMPORTS_ALL, ranks=2, ulfm=True, env=env)
+    assert "1 failure survived" in done.stderr and done.stdout == "60 rows\n", done
+
+
+FARM = """
+    import time
+    import taskgraph as tg
+
+    def program(comm):
+        total = 0
+        for job in comm.steps(300 + comm.size - 1 if comm.rank == 0 else None):
+            if comm.rank == 0:
+                comm.send(job if job < 300 else None, dest=comm.recv())
+                continue
+            comm.send(comm.rank, dest=0)
+            if (number := comm.recv(source=0)) is None:
+                break
+            total += number
+            time.sleep(0.02)
+        return comm.allreduce(total)
+
+    print(tg.run(program, tasks=4, progress="off") or "", end="")
+"""
+
+
+def test_a_master_and_workers_that_ask_for_jobs_do_not_lose_their_progress(mpirun):
+    done = mpirun.run(FARM, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 step=280"})
+    assert done.stdout == str(sum(range(300))), done
+    assert int(re.search(r"step (\d+) is run again", done.stderr)[1]) > 0
+
+
+READS = """
+    from sys import argv, stdin
+    import taskgraph as tg
+
+    def program(comm):
+        found = [input()]
+        for step in comm.steps(3):
+            found.append(eval(argv[1]))
+        return found
+
+    print(tg.run(program, progress="off", rehearse=1), input())
+"""
+
+
+@pytest.mark.parametrize("in_step", ["0", "input()", "next(stdin)"])
+def test_standard_input_is_given_again_before_the_loop_and_refused_within_it(in_step):
+    command = [sys.executable, "-c", textwrap.dedent(READS), in_step]
+    done = subprocess.run(command, input="\n".join("abcdef"), capture_output=True, text=True, timeout=60)
+    if in_step == "0":
+        assert done.stdout == "['a', 0, 0, 0] b\n", done
+    else:
+        assert "the standard input cannot be read again after a failure" in done.stderr, done

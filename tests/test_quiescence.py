@@ -165,7 +165,7 @@ class Loop(Network):
 
     def probe_all(self, place: int, probe: Probe) -> None:
         self.probes += place == 0
-        self.limits[place].follow(probe, {place: self.begun[place]})
+        self.limits[place].follow(probe, {place: self.begun[place]}, {})
         super().probe_all(place, probe)
 
     def reply(self, place: int) -> None:

@@ -109,7 +109,7 @@ def test_a_task_whose_value_comes_at_once_does_not_pause_although_there_is_a_pro
         waits_for_boundary=False,
         directory=None,
     )
-    task.mailbox = SimpleNamespace(unread_collective=None, has_news=True, steps=0)
+    task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
     task.random, task.figures, task.streams = generators.take(), figures.take(), (sys.stdout, sys.stderr)
     scheduler = Scheduler(messenger)
     scheduler.join(task, 0)
@@ -134,7 +134,7 @@ def test_the_work_of_other_tasks_of_the_rank_is_no_cost_of_a_boundary(monkeypatc
         task = SimpleNamespace(id=number, waits_for_boundary=False, take_state=lambda: True, directory=None)
         task.take_variables = lambda: None
         task.thread = SimpleNamespace(is_done=False, resume=run_a_step, pause=lambda: None)
-        task.mailbox = SimpleNamespace(unread_collective=None, has_news=True, steps=0)
+        task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
         task.random, task.figures, task.streams = generators.take(), figures.take(), (sys.stdout, sys.stderr)
         return task
 

@@ -6,7 +6,7 @@ from typing import Any, Protocol, TypeVar
 from numpy.typing import NDArray
 from typing_extensions import disjoint_base
 
-from taskgraph._native.mailbox import Mailbox
+from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.ids import TaskId
 
 _T = TypeVar("_T")
@@ -26,6 +26,25 @@ class Placeholder:
     @property
     def form(self) -> Any:
         """Shape and dtype of an array, or None."""
+
+class NativeRequest:
+    """A send or receive that may not be complete. It may stay open from one step to the next."""
+
+    __slots__ = ("_comm", "_number", "_message", "_buffer", "_receives", "_is_open", "_is_cancelled")  # noqa: RUF023
+
+    _comm: Any
+    _number: int | None
+    _message: TaskMessage | None
+    _buffer: Any
+    _receives: bool
+    _is_open: bool
+    _is_cancelled: bool
+
+    def wait(self, status: Any = None) -> Any:
+        """Wait until the request is complete, and close it. Return the received object."""
+
+    def Wait(self, status: Any = None) -> bool:
+        """Wait until the request is complete."""
 
 class NativeComm:
     """The place of one task in a communicator.
@@ -73,11 +92,8 @@ class NativeComm:
     def _task(self, rank: Any, argument: str) -> int:
         """Return the number in the job of the task at a rank, `ANY` or `NOBODY`."""
 
-    def _as_array(self, buffer: Any, argument: str) -> NDArray[Any]:
-        """Return what a buffer argument contains as an array."""
-
     def _as_target(self, buffer: Any, argument: str) -> NDArray[Any]:
-        """Return an array for `_fill`."""
+        """Return the memory of a buffer argument as an array for `_fill`."""
 
     def _fill(self, into: NDArray[Any], value: object, source: int) -> None:
         """Copy what a task has sent into a buffer."""
@@ -117,6 +133,24 @@ class NativeComm:
         status: Any = None,
     ) -> None:
         """Send a copy of one buffer, and receive into another."""
+
+    def isend(self, obj: object, dest: int, tag: int = 0) -> Any:
+        """Send a copy of an object. The request is complete at once."""
+
+    def Isend(self, buf: Any, dest: int, tag: int = 0) -> Any:
+        """Send a copy of a buffer. The request is complete at once."""
+
+    def irecv(self, buf: object = None, source: int | None = None, tag: int | None = None) -> Any:
+        """Open a receive for the next object that fits. `buf` is ignored."""
+
+    def Irecv(self, buf: Any, source: int | None = None, tag: int | None = None) -> Any:
+        """Open a receive into a buffer. `Wait` or `Test` fills the buffer."""
+
+    def _for_later(self, buf: Any) -> Any:
+        """Check a buffer argument, and return it in a form that a request can keep."""
+
+    def _request(self, number: int | None, receives: bool, buffer: Any) -> Any:
+        """Return a request that waits for an open receive, or for nothing."""
 
     def allreduce(self, sendobj: Any, op: Any = None) -> Any:
         """Combine the objects of all tasks, by default by ``+``. Return the result on all tasks."""

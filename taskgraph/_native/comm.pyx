@@ -1,4 +1,4 @@
-"""The calls of a communicator that programs make most often: `send`, `recv` and `allreduce`, also for buffers.
+"""The calls of a communicator that programs make most often: sends, receives and `allreduce`, also for buffers.
 
 A call takes about as long as one of mpi4py. So this is compiled, and handles the usual arguments itself: ranks and tags
 that are plain numbers, and contiguous arrays. Any other argument goes to a method of the subclass.
@@ -12,6 +12,7 @@ from numpy cimport ndarray
 from taskgraph._native.mailbox cimport COLLECTIVES, Mailbox, TaskMessage
 from taskgraph._native.message cimport is_plain
 
+import copyreg
 import operator
 
 import numpy as np
@@ -45,6 +46,47 @@ cdef class Placeholder:
 
     def __reduce__(self):
         return Placeholder, (self.form,)
+
+
+cdef class NativeRequest:
+    """A send or receive that may not be complete. It may stay open from one step to the next."""
+    cdef public NativeComm _comm
+    cdef public object _number          # of the open receive for its value or its acknowledgment, or None
+    cdef public TaskMessage _message    # the value, if it has left the mailbox already
+    cdef public object _buffer          # the buffer argument of an upper-case receive
+    cdef public bint _receives, _is_open, _is_cancelled
+
+    __slots__ = ("_comm", "_number", "_message", "_buffer", "_receives", "_is_open", "_is_cancelled")
+
+    def __reduce__(self):
+        fields = {name: getattr(self, name) for name in NativeRequest.__slots__}
+        return copyreg.__newobj__, (type(self),), (vars(self), fields)
+
+    def wait(self, status=None):
+        """Wait until the request is complete, and close it. Return the received object."""
+        return self.complete(status)
+
+    def Wait(self, status=None):
+        """Wait until the request is complete."""
+        self.complete(status)
+        return True
+
+    cdef object complete(self, object status):
+        cdef NativeComm comm = self._comm
+        cdef TaskMessage message = self._message
+        if self._number is not None and comm.box.is_usable():
+            message = comm.box.wait(self._number)
+        elif self._number is not None:
+            message = comm._services.once((<object>comm.box).wait, self._number)
+        if status is not None:
+            self._describe(status, message)
+        buffer = self._buffer
+        self._is_open, self._number, self._message, self._buffer = False, None, None, None
+        if message is None or not self._receives:
+            return None
+        if buffer is None:
+            return message.value
+        comm.fill(comm.target(buffer, "buf"), message.value, message.source)
 
 
 cdef class NativeComm:
@@ -104,28 +146,39 @@ cdef class NativeComm:
         cdef tuple known
         if is_simple(buffer):
             return buffer
-        if (type(buffer) is not list and type(buffer) is not tuple) or len(buffer) != 2 or not is_simple(buffer[0]):
+        if type(buffer) not in (list, tuple) or len(buffer) not in (2, 3) or not is_simple(buffer[0]):
             return None
-        array, datatype = buffer
+        array, datatype = buffer[0], buffer[len(buffer) - 1]
         known = self.dtypes.get(<size_t><void*>datatype)
         if known is None:
             known = remembered(self.dtypes, datatype, self._dtype_of(datatype))
-        return array if <object>cnp.PyArray_DESCR(<ndarray>array) is known[1] else None
+        if <object>cnp.PyArray_DESCR(<ndarray>array) is not known[1]:
+            return None
+        if len(buffer) == 2:
+            return array
+        count = buffer[1]
+        return array.ravel()[:count] if type(count) is int and 0 <= count <= array.size else None
 
-    cpdef ndarray _as_array(self, buffer, str argument):
-        """Return what a buffer argument contains as an array."""
+    cdef ndarray content(self, object buffer, str argument):
         cdef ndarray array = self.simple(buffer)
         return np.asarray(self._read_buffer(buffer, argument)) if array is None else array
 
-    cpdef ndarray _as_target(self, buffer, str argument):
-        """Return an array for `_fill`."""
+    cdef ndarray target(self, object buffer, str argument):
         cdef ndarray array = self.simple(buffer)
         return self._read_buffer(buffer, argument) if array is None else array
 
-    cpdef _fill(self, ndarray into, value, int source):
-        """Copy what a task has sent into a buffer."""
+    cdef int fill(self, ndarray into, object value, int source) except -1:
         if type(into) is not ndarray or not copied_into(into, value):
             self._fill_buffer(into, value, source)
+        return 0
+
+    def _as_target(self, buffer, str argument):
+        """Return the memory of a buffer argument as an array for `_fill`."""
+        return self.target(buffer, argument)
+
+    def _fill(self, ndarray into, value, int source):
+        """Copy what a task has sent into a buffer."""
+        self.fill(into, value, source)
 
     cdef int task_at(self, object rank, str argument) except -3:
         """Return the task at a rank, `ANY` or `NOBODY`."""
@@ -187,21 +240,66 @@ cdef class NativeComm:
 
     def Send(self, buf, dest, tag=0):
         """Send a copy of a buffer. You may change the buffer afterwards."""
-        self.put(buf if is_simple(buf) else self._as_array(buf, "buf"), dest, tag)
+        self.put(self.content(buf, "buf"), dest, tag)
 
     def Recv(self, buf, source=None, tag=None, status=None):
         """Receive into a buffer."""
-        cdef ndarray into = buf if is_simple(buf) else self._as_target(buf, "buf")
+        cdef ndarray into = self.target(buf, "buf")
         cdef TaskMessage message = self.get(source, tag)
-        if message is not None and not (type(into) is ndarray and copied_into(into, message.value)):
-            self._fill_buffer(into, message.value, message.source)
+        if message is not None:
+            self.fill(into, message.value, message.source)
         if status is not None:
             self._fill_status(status, message)
 
     def Sendrecv(self, sendbuf, dest, sendtag=0, recvbuf=None, source=None, recvtag=None, status=None):
         """Send a copy of one buffer, and receive into another."""
-        self.put(sendbuf if is_simple(sendbuf) else self._as_array(sendbuf, "sendbuf"), dest, sendtag)
+        self.put(self.content(sendbuf, "sendbuf"), dest, sendtag)
         self.Recv(recvbuf, source, recvtag, status)
+
+    # ---- requests ----
+
+    def isend(self, obj, dest, tag=0):
+        """Send a copy of an object. The request is complete at once."""
+        self.put(obj, dest, tag)
+        return self._request(None, False, None)
+
+    def Isend(self, buf, dest, tag=0):
+        """Send a copy of a buffer. The request is complete at once."""
+        self.put(self.content(buf, "buf"), dest, tag)
+        return self._request(None, False, None)
+
+    def irecv(self, buf=None, source=None, tag=None):
+        """Open a receive for the next object that fits. `buf` is ignored."""
+        return self._request(self.expect(source, tag), True, None)
+
+    def Irecv(self, buf, source=None, tag=None):
+        """Open a receive into a buffer. `Wait` or `Test` fills the buffer."""
+        buffer = self._for_later(buf)
+        return self._request(self.expect(source, tag), True, buffer)
+
+    cpdef _for_later(self, buf):
+        """Check a buffer argument, and return it in a form that a request can keep.
+
+        That is not an array with its memory, because a snapshot would separate such an array from its tensor.
+        """
+        self.target(buf, "buf")
+        return bytearray() if buf is None else tuple(buf) if type(buf) is list else buf
+
+    cpdef _request(self, number, bint receives, buffer):
+        """Return a request that waits for an open receive, or for nothing."""
+        cdef NativeRequest request = self._request_type()
+        request._comm, request._number, request._receives, request._buffer = self, number, receives, buffer
+        request._is_open = True
+        return request
+
+    cdef object expect(self, object source, object tag):
+        """Open a receive, and return its number in the mailbox. None: the source is `MPI.PROC_NULL`."""
+        cdef int task = self.task_at(source, "source"), number = ANY if tag is None else self.tag_from(tag, True)
+        if task == NOBODY:
+            return None
+        if self.box.is_usable():
+            return self.box.expect(self._context, task, number)
+        return self._services.once((<object>self.box).expect, self._context, task, number)
 
     # ---- reductions ----
 

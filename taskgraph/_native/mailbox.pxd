@@ -52,6 +52,8 @@ cdef class Mailbox:
     cdef int acknowledge(self, TaskMessage message) except -1
     cdef TaskMessage found(self, Receive receive, bint take)
     cdef int wait_for(self, Receive receive) except -1
+    cpdef expect(self, int context, int source, int tag)
+    cpdef TaskMessage wait(self, number)
     cpdef TaskMessage receive(self, int context, int source, int tag)
     cpdef int send(self, int destination, int context, int tag, object value, bint copy=*) except -1
 

@@ -79,6 +79,10 @@ class Mailbox:
         """Source and tag of each value that would end the wait of the task. Negative ones stand for any."""
 
     @property
+    def num_unread(self) -> int:
+        """The number of values that have arrived, and that the task has not taken."""
+
+    @property
     def unread_collective(self) -> TaskMessage | None:
         """The oldest message of a collective that the task has not received, or None."""
 

@@ -245,6 +245,11 @@ cdef class Mailbox:
         return [(receive.source, receive.tag) for receive in awaited if receive is not None]
 
     @property
+    def num_unread(self):
+        """The number of values that have arrived, and that the task has not taken."""
+        return len(self.unread) + len(self.having_values(list(self.receives)))
+
+    @property
     def unread_collective(self):
         """The oldest message of a collective that the task has not received, or None."""
         cdef TaskMessage message
@@ -341,7 +346,7 @@ cdef class Mailbox:
         self.awaited = None
         return 0
 
-    def expect(self, int context, int source, int tag):
+    cpdef expect(self, int context, int source, int tag):
         """Open a receive for the next value that fits. Return its number."""
         cdef Receive receive = new_receive(context, source, tag)
         receive.message = self.found(receive, True)
@@ -349,7 +354,7 @@ cdef class Mailbox:
         self.receives[self.numbered] = receive
         return self.numbered
 
-    def wait(self, number):
+    cpdef TaskMessage wait(self, number):
         """Wait for the value of an open receive, and return it. This closes the receive."""
         cdef Receive receive = self.receives[number]
         if receive.message is None:

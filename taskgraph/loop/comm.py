@@ -11,7 +11,7 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from math import prod
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -115,33 +115,21 @@ class Comm(NativeComm, ProgramMethods):
 
     # ---- from one task to another ----
 
-    def isend(self, obj: object, dest: int, tag: int = 0) -> Request:
-        """Send a copy of an object. The request is complete at once."""
-        self.send(obj, dest, tag)
-        return Request(self)
+    _request_type = Request
 
     def issend(self, obj: object, dest: int, tag: int = 0) -> Request:
         """Send a copy of an object. The request is complete when the other task has a receive for it."""
         task, tag = self._task(dest, "dest"), self._special_tag(tag, is_receive=False)
-        if task == NOBODY:
-            return Request(self)
-        return Request(self, self._once(self._services.mailbox.send_synchronously, task, self._context, tag, obj))
+        send = self._services.mailbox.send_synchronously
+        number = None if task == NOBODY else self._once(send, task, self._context, tag, obj)
+        return cast(Request, self._request(number, False, None))
 
     def ssend(self, obj: object, dest: int, tag: int = 0) -> None:
         """Send a copy of an object, and wait until the other task has a receive for it."""
         self.issend(obj, dest, tag).wait()
 
-    def irecv(self, buf: object = None, source: int | None = None, tag: int | None = None) -> Request:
-        """Open a receive for the next object that fits."""
-        return Request(self, self._expect(source, tag), receives=True)
-
-    def _expect(self, source: int | None, tag: int | None) -> int | None:
-        """Open a receive, and return its number in the mailbox. None: there is nothing to receive."""
-        task, number = self._wanted(source, tag)
-        return None if task == NOBODY else self._once(self._services.mailbox.expect, self._context, task, number)
-
     bsend = NativeComm.send
-    ibsend = isend
+    ibsend = NativeComm.isend
 
     def probe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
         """Wait until an object that fits has arrived. Do not receive it."""
@@ -176,23 +164,13 @@ class Comm(NativeComm, ProgramMethods):
             self._fill_status(status, found)
         return found is not None or task == NOBODY
 
-    def Isend(self, buf: Any, dest: int, tag: int = 0) -> Request:
-        """Send the memory of a buffer; the request is done at once."""
-        self.Send(buf, dest, tag)
-        return Request(self)
-
     def Issend(self, buf: Any, dest: int, tag: int = 0) -> Request:
         """Send a copy of a buffer. The request is complete when the other task has a receive for it."""
-        return self.issend(self._as_array(buf, "buf"), dest, tag)
+        return self.issend(np.asarray(self._as_target(buf, "buf")), dest, tag)
 
     def Ssend(self, buf: Any, dest: int, tag: int = 0) -> None:
         """Send a copy of a buffer, and wait until the other task has a receive for it."""
         self.Issend(buf, dest, tag).wait()
-
-    def Irecv(self, buf: Any, source: int | None = None, tag: int | None = None) -> Request:
-        """Open a receive into a buffer. `Wait` or `Test` fills the buffer."""
-        buffer = self._for_later(buf)
-        return Request(self, self._expect(source, tag), receives=True, buffer=buffer)
 
     def Send_init(self, buf: Any, dest: int, tag: int = 0) -> PersistentRequest:
         """Return a request that sends the buffer whenever it is started."""
@@ -207,16 +185,8 @@ class Comm(NativeComm, ProgramMethods):
         return PersistentRequest(self, "Irecv", (self._for_later(buf), source, tag))
 
     Bsend = Rsend = NativeComm.Send
-    Ibsend = Irsend = Isend
+    Ibsend = Irsend = NativeComm.Isend
     Bsend_init = Rsend_init = Send_init
-
-    def _for_later(self, buf: Any) -> Any:
-        """Check a buffer argument, and return it in a form that a request can keep.
-
-        This is no array with its memory, because a snapshot would separate that from a tensor.
-        """
-        self._as_target(buf, "buf")
-        return bytearray() if buf is None else tuple(buf) if isinstance(buf, list) else buf
 
     def Sendrecv_replace(
         self,
@@ -243,7 +213,9 @@ class Comm(NativeComm, ProgramMethods):
             return NOBODY
         if argument == "source" and rank == any_source():
             return ANY
-        if isinstance(rank, int | np.integer | float) and rank in range(self.size):  # `comm.size / 2` is a float
+        if isinstance(rank, int | float | np.integer | np.ndarray) and rank in range(
+            self.size
+        ):  # `comm.size / 2` is a float
             return self._group[int(rank)]
         raise UsageError(f"{argument}={rank!r} is out of range: there are tasks 0 to {self.size - 1}")
 
@@ -251,7 +223,7 @@ class Comm(NativeComm, ProgramMethods):
         """Return a tag that may be no plain number, or `ANY`."""
         if is_receive and tag == any_tag():
             return ANY
-        if isinstance(tag, int | np.integer) and 0 <= tag <= MOST_TAG:
+        if isinstance(tag, int | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
             return int(tag)
         raise UsageError(f"tag={tag!r} is wrong: a tag is an integer from 0 to {MOST_TAG}")
 
@@ -522,6 +494,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def _call(self, what: str, root: int = 0, op: Any = None) -> Collective:
         """Return a new call of a collective."""
+        root = int(root)
         if not 0 <= root < self.size:
             raise UsageError(f"root={root!r} is out of range: there are tasks 0 to {self.size - 1}")
         return Collective(self, self._numbered(describe(what, root, name_of(op))), root)

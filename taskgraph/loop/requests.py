@@ -7,6 +7,7 @@ import gc
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
+from taskgraph._native.comm import NativeRequest
 from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
 from taskgraph.loop.constants import any_source, loaded
@@ -26,6 +27,7 @@ class _Comm(Protocol):
     @property
     def _services(self) -> _Services: ...
     def _once(self, function: Callable[..., T], *arguments: Any) -> T: ...
+    def _request(self, number: int | None, receives: bool, buffer: Any) -> Request: ...
     def _as_target(self, buffer: Any, argument: str) -> Any: ...
     def _fill(self, into: Any, value: object, source: int) -> None: ...
     def _fill_status(self, status: Any, message: TaskMessage | None) -> None: ...
@@ -49,7 +51,7 @@ class Message:
 
     def Irecv(self, buf: Any) -> Request:
         """Return a request that copies the value into a buffer."""
-        request = Request(self._comm, receives=True, buffer=buf)
+        request = self._comm._request(None, True, buf)
         request._message, self._message, self._is_unread = self._message, None, False
         return request
 
@@ -62,32 +64,10 @@ class Message:
         self.Irecv(buf).wait(status)
 
 
-class Request:
-    """A send or receive that may not be complete. It may stay open from one step to the next.
+class Request(NativeRequest):
+    """A send or receive that may not be complete. It may stay open from one step to the next."""
 
-    Parameters
-    ----------
-    number
-        The open receive in the mailbox that the request waits for: that of its value, or that of the acknowledgment of
-        a synchronous send. None: it waits for nothing.
-    receives
-        Whether it is a receive.
-    buffer
-        The buffer argument of an upper-case receive.
-    """
-
-    _message: TaskMessage | None = None
-    """The value, if it has left the mailbox already."""
-    _is_cancelled = False
-
-    def __init__(self, comm: _Comm, number: int | None = None, *, receives: bool = False, buffer: Any = None) -> None:
-        self._comm = comm
-        self._number = number
-        self._receives = receives
-        self._buffer = buffer
-        self._is_open = True
-        if not _known_to:
-            let_mpi4py_wait()
+    _comm: _Comm
 
     def __bool__(self) -> bool:
         """Return whether the request is open. Once it is complete, it equals ``MPI.REQUEST_NULL``."""
@@ -103,19 +83,6 @@ class Request:
         """Call a method of the mailbox."""
         return self._comm._once(method, self._comm._services.mailbox, *arguments)
 
-    def wait(self, status: Any = None) -> Any:
-        """Wait until the request is complete, and close it. Return the received object."""
-        message = self._message if self._number is None else self._ask(Mailbox.wait, self._number)
-        if status is not None:
-            self._describe(status, message)
-        buffer = self._buffer
-        self._is_open, self._number, self._message, self._buffer = False, None, None, None
-        if message is None or not self._receives:
-            return None
-        if buffer is None:
-            return message.value
-        return self._comm._fill(self._comm._as_target(buffer, "buf"), message.value, message.source)
-
     def _describe(self, status: Any, message: TaskMessage | None) -> None:
         """Fill a status. It is empty unless the request receives a value."""
         has_value = self._is_open and self._receives and not self._is_cancelled
@@ -130,11 +97,6 @@ class Request:
         if self._number is not None and not self._ask(Mailbox.arrived, [self._number], False):
             return False, None
         return True, self.wait(status)
-
-    def Wait(self, status: Any = None) -> bool:
-        """Wait until the request is complete."""
-        self.wait(status)
-        return True
 
     def Test(self, status: Any = None) -> bool:
         """Return whether the request is complete."""
@@ -243,9 +205,7 @@ class PersistentRequest(Request):
     """A send or receive of a buffer that begins anew with each `Start`, by a call of a method such as ``Isend``."""
 
     def __init__(self, comm: _Comm, method: str, arguments: tuple[Any, ...]) -> None:
-        super().__init__(comm)
-        self._method, self._arguments = method, arguments
-        self._is_open = False
+        self._comm, self._method, self._arguments = comm, method, arguments
 
     def __bool__(self) -> bool:
         """Return whether the request can be started: `Free` has not been called."""
@@ -255,7 +215,9 @@ class PersistentRequest(Request):
         """Send the buffer, or open a receive for it."""
         if not self or self._number is not None:
             raise UsageError("Start of a request that is open or freed: call Wait before Start, and Free at the end")
-        vars(self).update(vars(getattr(self._comm, self._method)(*self._arguments)), _is_cancelled=False)
+        new = getattr(self._comm, self._method)(*self._arguments)
+        self._number, self._receives, self._buffer = new._number, new._receives, new._buffer
+        self._is_open, self._is_cancelled = True, False
 
     def Free(self) -> None:
         """Close the request for good."""
@@ -300,15 +262,17 @@ def let_mpi4py_wait() -> None:
         for name, function in vars(own).items():
             if isinstance(function, staticmethod):
                 names[name] = staticmethod(_for_both(getattr(theirs, name), getattr(own, name)))
-            elif name in ("wait", "Wait", "test", "Test", "Start"):  # as in `MPI.Request.Wait(request)`
-                names[name] = _for_both(getattr(theirs, name), function)
+        for name in names.keys() & {"wait", "Wait", "test", "Test", "Start"}:  # as in `MPI.Request.Wait(request)`
+            names[name] = _for_both(getattr(theirs, name), getattr(own, name))
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(theirs))
         _known_to.append(theirs)
 
 
 def _for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:
     def call(requests: Any, *arguments: Any, **keywords: Any) -> T:
-        is_own = any(isinstance(one, Request) for one in (requests if hasattr(requests, "__len__") else [requests]))
-        return (own if is_own else theirs)(requests, *arguments, **keywords)
+        for one in requests if hasattr(requests, "__len__") else [requests]:
+            if isinstance(one, Request):
+                return own(requests, *arguments, **keywords)
+        return theirs(requests, *arguments, **keywords)
 
     return call

@@ -387,6 +387,7 @@ class Scheduler:
             at_start=len(waiting) - len(needed),
             needed=max(needed, default=0),
             fewest=min((task.mailbox.steps for task in stopped), default=NEVER),
+            unread=sum(task.mailbox.num_unread for task in stopped),
         )
         if reply is not None:
             if self._index:
@@ -423,7 +424,9 @@ class Scheduler:
         """Stop tasks as a probe says, or let them go on, and pass the probe on."""
         self._messenger.when_idle(self._want_probe)
         self._messenger.let_steps_begin(0)
-        if self._limits.follow(probe, {task.id: task.mailbox.steps for task in self._tasks.values()}):
+        steps = {task.id: task.mailbox.steps for task in self._tasks.values()}
+        unread = {task.id: task.mailbox.num_unread for task in self._tasks.values() if probe.drains}
+        if self._limits.follow(probe, steps, unread):
             self._let_go_on()
         self._tell_all(Notice.PROBE, probe.encode())
 

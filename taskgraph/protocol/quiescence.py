@@ -9,13 +9,15 @@ termination detection"). No task can run if two successive rounds have the same 
 as sent.
 Rule 2: a task may wait in the middle of its step for a value of a task that has stopped before a step. In this case the
 stopped tasks with fewer steps than the waiting one go on, until they have as many. In a loop in which all tasks do the
-same steps, this one then has all its values. If no stopped task has fewer steps, all tasks continue without a boundary.
+same steps, this one then has all its values.
 Rule 3: a task that waits for a value at the start of its step, such as a worker for its next job, need not stop before
 a step. After a restart it begins this step again, and sends nothing twice.
 Rule 4: the leader announces a step before which the tasks stop, one step ahead. So tasks that need each other in each
 step stop before the same one at once.
 Rule 5: tasks that do not need each other may be thousands of steps apart, and those that have stopped would wait for
 the others. So a task that is far behind stops where it is. If a task waits for it, the next probes let it go on.
+Rule 6: workers that have asked for a job wait for a master that is many steps ahead. So if rule 2 does not help, each
+task does one more step for each value that it has not read. If tasks still wait then, all continue without a boundary.
 """
 
 from __future__ import annotations
@@ -27,12 +29,14 @@ from typing import NamedTuple
 
 from taskgraph.protocol.tree import children
 
-_PROBE = struct.Struct("<3q")
-_REPLY = struct.Struct("<9q")
+_PROBE = struct.Struct("<4q")
+_REPLY = struct.Struct("<10q")
 _VERDICT = struct.Struct("<B")
 
 MOST_PHASES = 10
-"""If tasks still wait after they have gone on so many times, there is no boundary."""
+"""If tasks still wait after they have gone on so many times, rule 2 does not help."""
+MOST_DRAINS = 3
+"""So many times tasks go on to read their values (rule 6)."""
 
 NEVER = 2**63 - 1
 """As `stop_after`: no task stops."""
@@ -62,11 +66,14 @@ class Probe(NamedTuple):
         A task stops before a step once it has begun so many steps.
     allowance
         A task that would have to begin more steps than this stops before its next one.
+    drains
+        How often the tasks have been told to go on and read their values.
     """
 
     round: int
     stop_after: int
     allowance: int = NEVER
+    drains: int = 0
 
     def encode(self) -> bytes:
         """Return the message."""
@@ -95,6 +102,8 @@ class ProbeReply(NamedTuple):
         Most steps that one of the other tasks that wait has begun, or 0.
     fewest
         Fewest steps that a task has begun that has stopped before a step, or `NEVER`.
+    unread
+        Number of values that these tasks have not read.
     """
 
     round: int
@@ -106,6 +115,7 @@ class ProbeReply(NamedTuple):
     at_start: int = 0
     needed: int = 0
     fewest: int = NEVER
+    unread: int = 0
 
     def encode(self) -> bytes:
         """Return the message."""
@@ -159,24 +169,26 @@ class StepLimits:
     def __init__(self) -> None:
         self._limits: dict[int, int] = {}
         self._stop_after = self._allowance = NEVER
+        self._drains = 0
         self.are_set = False
 
-    def follow(self, probe: Probe, steps: Mapping[int, int]) -> bool:
+    def follow(self, probe: Probe, steps: Mapping[int, int], unread: Mapping[int, int]) -> bool:
         """Receive a probe. Return True if tasks that have stopped may now go on.
 
         Parameters
         ----------
-        steps
-            How many steps each task has begun.
+        steps, unread
+            How many steps each task has begun, and how many values it has not read.
         """
-        if (probe.stop_after, probe.allowance) == (self._stop_after, self._allowance):
+        if probe[1:] == (self._stop_after, self._allowance, self._drains):
             return False
         were_set = self.are_set
-        _, self._stop_after, self._allowance = probe
-        self._limits = {
-            task: begun if begun + probe.allowance < probe.stop_after else probe.stop_after
-            for task, begun in steps.items()
-        }
+        _, self._stop_after, self._allowance, self._drains = probe
+        for task, begun in steps.items():
+            if probe.drains:
+                self._limits[task] = begun + unread[task]
+            else:
+                self._limits[task] = begun if begun + probe.allowance < probe.stop_after else probe.stop_after
         self.are_set = probe.stop_after != NEVER
         return were_set and self.are_set
 
@@ -218,14 +230,14 @@ class QuiescenceDetector:
         self._phases = 0
         return self._begin_phase(stop_after, allowance)
 
-    def _begin_phase(self, stop_after: int, allowance: int) -> Probe:
+    def _begin_phase(self, stop_after: int, allowance: int, drains: int = 0) -> Probe:
         self._last = None
         self._phases += 1
-        return self._next(stop_after, allowance)
+        return self._next(stop_after, allowance, drains)
 
-    def _next(self, stop_after: int, allowance: int) -> Probe:
+    def _next(self, stop_after: int, allowance: int, drains: int = 0) -> Probe:
         self._rounds += 1
-        probe = Probe(self._rounds, stop_after, allowance)
+        probe = Probe(self._rounds, stop_after, allowance, drains)
         self.receive_probe(probe)
         return probe
 
@@ -250,12 +262,15 @@ class QuiescenceDetector:
         at_start: int = 0,
         needed: int = 0,
         fewest: int = NEVER,
+        unread: int = 0,
     ) -> ProbeReply | None:
         """Return the reply of the subtree when no task of this rank can run, or None if replies are missing."""
         if self.probe is None or self._has_replied or self._below.keys() != self._children:
             return None
         self._has_replied = True
-        reply = ProbeReply(self.probe.round, sent, received, stopped, waiting, returned, at_start, needed, fewest)
+        reply = ProbeReply(
+            self.probe.round, sent, received, stopped, waiting, returned, at_start, needed, fewest, unread
+        )
         for other in self._below.values():
             reply = reply.plus(other)
         return reply
@@ -263,14 +278,16 @@ class QuiescenceDetector:
     def judge(self, reply: ProbeReply) -> Verdict | Probe | None:
         """Evaluate a round on the leader. Return the state of the job, the next probe, or None to stop probing."""
         assert self.probe is not None
-        _, stop_after, allowance = self.probe
+        _, stop_after, allowance, drains = self.probe
         last, self._last = self._last, reply
         if last is not None and last[1:] == reply[1:] and reply.sent == reply.received:
             state = reply.state()
-            if state is Quiescence.RESUME and reply.fewest < reply.needed and self._phases < MOST_PHASES:
+            if state is Quiescence.RESUME and reply.fewest < reply.needed and self._phases < MOST_PHASES and not drains:
                 return self._begin_phase(reply.needed, min(2 * allowance, NEVER))
+            if state is Quiescence.RESUME and reply.unread and drains < MOST_DRAINS:
+                return self._begin_phase(stop_after, allowance, drains + 1)
             return Verdict(state)
         if last is not None and stop_after == NEVER:
             self.probe = self._last = None
             return None
-        return self._next(stop_after, allowance)
+        return self._next(stop_after, allowance, drains)
