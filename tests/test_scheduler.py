@@ -22,7 +22,7 @@ class Messenger:
 
     first_tasks = (0, 1)
     full = frozenset()
-    sent = received = 0
+    sent = received = copying_s = 0
     is_direct = False
 
     def __init__(self, *from_leader):

@@ -433,6 +433,10 @@ cdef class NativeComm:
         if are_buffers and not are_alike(left, right):
             self._check_buffers(left, right)
         if out is None:
+            # What has just arrived belongs to nobody else, and can take the sum.
+            spare = left if join[0] is None else right if join[1] is None else None
+            if combine is plus and have_one_shape(left, right) and spare is not None and added(left, right, spare):
+                return spare
             return combine(left, right)
         if combine is not add or not added(left, right, out):
             combine(left, right, out=out, casting="safe")
@@ -485,6 +489,12 @@ cdef inline bint are_alike(ndarray one, ndarray other):
     return cnp.PyArray_SIZE(one) == cnp.PyArray_SIZE(other) and cnp.PyArray_DESCR(one) == cnp.PyArray_DESCR(other)
 
 
+cdef inline bint have_one_shape(object one, object other):
+    """Return whether two values are arrays of the same shape, whose sum is an array too."""
+    return (type(one) is ndarray and type(other) is ndarray and cnp.PyArray_NDIM(<ndarray>one) > 0
+            and cnp.PyArray_SAMESHAPE(<ndarray>one, <ndarray>other))
+
+
 cdef inline bint added(object left, object right, ndarray out):
     """Add two short arrays of doubles and return True, or return False for others. NumPy would take 0.4 us."""
     cdef double* a
@@ -492,7 +502,7 @@ cdef inline bint added(object left, object right, ndarray out):
     cdef double* c
     cdef Py_ssize_t i, size = cnp.PyArray_SIZE(out)
     if (
-        size > 64 or type(left) is not ndarray or type(right) is not ndarray
+        size > 1024 or type(left) is not ndarray or type(right) is not ndarray
         or cnp.PyArray_TYPE(out) != cnp.NPY_DOUBLE or not cnp.PyArray_ISCARRAY(out)
         or cnp.PyArray_DESCR(<ndarray>left) != cnp.PyArray_DESCR(out) or cnp.PyArray_SIZE(<ndarray>left) != size
         or cnp.PyArray_DESCR(<ndarray>right) != cnp.PyArray_DESCR(out) or cnp.PyArray_SIZE(<ndarray>right) != size

@@ -74,6 +74,8 @@ cdef class MessageRouter(Recipient):
     cdef public bint is_direct
     cdef int64_t step_until     # up to this time tasks may begin steps without asking the scheduler
     cdef int64_t looked_at      # when a task last looked for messages before a step
+    cdef bint receive_directly(self) except -1
+    cpdef bint wait_briefly(self) except -1
     cdef int pump(self) except -1
     cdef int look_around(self) except -1
     cdef int send(self, int source, int destination, int context, int tag, object value, bint copy) except -1

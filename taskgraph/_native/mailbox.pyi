@@ -161,6 +161,10 @@ class MessageRouter(Recipient):
     def let_steps_begin(self, seconds: float) -> None:
         """Let tasks begin steps without asking the scheduler, for some time and as long as it gets no message."""
 
+    @property
+    def copying_s(self) -> float:
+        """Time that this rank has spent so far on the copies of snapshots that others have sent, in seconds."""
+
     def make_room(self) -> None:
         """Let all senders continue, because no task of the job can run otherwise. They may send twice as much."""
 

@@ -332,16 +332,15 @@ cdef class Mailbox:
         return None
 
     cdef int wait_for(self, Receive receive) except -1:
-        cdef MessageRouter router = self.router
+        cdef bint has_received
         self.awaited = receive
         while receive.message is None:
-            if router.is_direct and not router.for_scheduler:
-                try:
-                    router.pump()
-                except BaseException as error:
-                    self.owner.interrupted(error)
-                    raise
-            else:
+            try:
+                has_received = self.router.receive_directly()
+            except BaseException as error:
+                self.owner.interrupted(error)
+                raise
+            if not has_received:
                 self.owner.wait()
         self.awaited = None
         return 0
@@ -460,6 +459,11 @@ cdef class MessageRouter(Recipient):
         """
         self.step_until = now_ns() + <int64_t>(1e9 * seconds)
 
+    @property
+    def copying_s(self):
+        """Time that this rank has spent so far on the copies of snapshots that others have sent, in seconds."""
+        return 0.0 if self.transport is None else self.transport.copying_ns / 1e9
+
     def make_room(self):
         """Let all senders continue, because no task of the job can run otherwise. They may send twice as much."""
         cdef Mailbox box
@@ -544,6 +548,16 @@ cdef class MessageRouter(Recipient):
         self.epoch.set_caller(task)
         return self.send_acknowledgments()
 
+    cdef bint receive_directly(self) except -1:
+        """Wait for messages and return True, or return False if the scheduler has to decide what happens next."""
+        if self.for_scheduler:
+            return False
+        if self.is_direct:
+            self.pump()
+            return True
+        # A boundary has been announced. The steps until then may have many more messages.
+        return self.only is not None and self.transport is not None and self.wait_briefly()
+
     def wait(self):
         """Wait until a message arrives or `on_idle` is called. Raises EpochAborted.
 
@@ -553,7 +567,7 @@ cdef class MessageRouter(Recipient):
         if not self.for_scheduler:
             self.pump()
 
-    def wait_briefly(self):
+    cpdef bint wait_briefly(self) except -1:
         """Wait for a message, but not longer than it takes to let another task run. Return whether one has come."""
         cdef int64_t end = now_ns() + BRIEF_NS
         while now_ns() < end:

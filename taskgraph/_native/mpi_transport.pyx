@@ -761,11 +761,12 @@ cdef class MpiTransport(Pump):
 
     cdef object queue(self, int source, int kind, uint64_t channel):
         """Return the queue of a message that must not overtake others, or None."""
-        if kind == COPY:
-            return self.copies.setdefault(source, deque())
-        if kind != CONTROL and channel >> 63:
-            return self.mail.setdefault(source, deque())
-        return None
+        cdef dict queues = self.copies if kind == COPY else self.mail
+        if kind != COPY and (kind == CONTROL or not channel >> 63):
+            return None
+        if source not in queues:
+            queues[source] = deque()
+        return queues[source]
 
     cdef bint is_next(self, int source, const Header* header):
         """Return True if a message that has arrived completely can be delivered at once."""
@@ -791,8 +792,7 @@ cdef class MpiTransport(Pump):
             return 0
         if generation == self.generation or (kind == CONTROL and channel in self.urgent):
             if kind == COPY:
-                if self.committer is None or not self.committer.store_copy(source, memory):
-                    self.handlers.on_copy(source, memory)
+                self.deliver_copy(source, memory)
             elif kind == CONTROL:
                 self.deliver_control(source, more, channel, epoch, memory)
             else:
@@ -820,7 +820,7 @@ cdef class MpiTransport(Pump):
         if not header.flags & INLINE or not self.is_next(peer, &header):
             queue = self.queue(peer, header.kind, header.channel)
         if queue is not None or not header.flags & INLINE:
-            arriving = Arriving()
+            arriving = Arriving.__new__(Arriving)
             arriving.generation = header.generation
             arriving.kind = header.kind
             arriving.source = peer
@@ -883,8 +883,11 @@ cdef class MpiTransport(Pump):
             array = arriving.memory
             return self.post_payload(<char*>cnp.PyArray_DATA(array) + head, header.nbytes - head,
                                      header.flags & PIECEMEAL, arriving)
+        cdef int64_t start = now_ns()
         for array in <list>arriving.memory:
             self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)
+        if arriving.kind == COPY:       # MPI fetches a payload at once if its send has begun
+            self.copying_ns += now_ns() - start
         return 0
 
     cdef int deliver_value(self, int kind, int source, uint64_t channel, uint64_t epoch, object memory) except -1:
@@ -901,6 +904,13 @@ cdef class MpiTransport(Pump):
                 task=None if id is None else id.destination, epoch=epoch, channel=id,
             ) from error.__cause__
         return self.epoch.deliver(channel, epoch, value)
+
+    cdef int deliver_copy(self, int source, object frames) except -1:
+        cdef int64_t start = now_ns()
+        if self.committer is None or not self.committer.store_copy(source, frames):
+            self.handlers.on_copy(source, frames)
+        self.copying_ns += now_ns() - start
+        return 0
 
     cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, bytes data) except -1:
         if more:

@@ -40,6 +40,8 @@ FIRST = 5
 """So many boundaries are the first ones."""
 SHORTEST_S = 0.01
 """Shortest time between two boundaries, in seconds."""
+UNASKED_S = 0.05
+"""For so many seconds steps begin in compiled code, before the scheduler looks whether a checkpoint is due."""
 NEAR_STEPS = 2
 """When a boundary is announced, a task goes on to its step if that is at least so near. Others stop where they are."""
 PATIENCE_S = 10.0
@@ -182,9 +184,11 @@ class Scheduler:
         self._messenger.when_idle(self._want_probe)
         self._messenger.open([task.mailbox for task in self._tasks.values()])
         self._at_start.clear()
+        copying_s = self._messenger.copying_s
         try:
             return self._run()
         finally:
+            self._cost += self._messenger.copying_s - copying_s  # copies arrive when the tasks run again
             self._let_draw(None)
             self._messenger.shut()
 
@@ -336,8 +340,8 @@ class Scheduler:
         if self._has_to_stop(task):
             self._stop(task)
         elif not self._limits.are_set:
-            until_due = self._due - time.monotonic() if self._index == 0 else SHORTEST_S
-            self._messenger.let_steps_begin(min(until_due, SHORTEST_S))
+            until_due = self._due - time.monotonic() if self._index == 0 else UNASKED_S
+            self._messenger.let_steps_begin(min(until_due, UNASKED_S))
         task.mailbox.steps += 1
 
     def _has_to_stop(self, task: Runnable) -> bool:
