@@ -25,7 +25,7 @@ LEASE_S: float = next(field.default for field in fields(Config) if field.name ==
 PAST_LEASE_S = 2.5 * LEASE_S
 """So long after its last word a host counts as dead everywhere."""
 _ACTIVE = ("PENDING", "RUNNING", "COMPLETING", "CONFIGURING", "SUSPENDED", "REQUEUED")
-_EPOCH = re.compile(r"^epoch (\d+)$", re.MULTILINE)
+_EPOCH = re.compile(r"^(?:epoch|step) (\d+)$", re.MULTILINE)
 _RESULT = re.compile(r"result \d+ [0-9a-f]+")
 
 
@@ -138,9 +138,9 @@ def pids(lab: Lab, host: str, pattern: str) -> list[int]:
     return [pid for pid, words in lab.processes(host).items() if re.search(pattern, words)]
 
 
-def ranks(lab: Lab, host: str) -> list[int]:
-    """Return the ranks of the ring on a host."""
-    return pids(lab, host, rf"^{re.escape(sys.executable)} {re.escape(str(RING))}")
+def ranks(lab: Lab, host: str, program: Path = RING) -> list[int]:
+    """Return the ranks of a program on a host."""
+    return pids(lab, host, rf"^{re.escape(sys.executable)} {re.escape(str(program))}")
 
 
 def kill(lab: Lab, host: str, pid: int) -> None:
