@@ -72,3 +72,35 @@ def test_progress_begins_the_count_anew_and_zero_turns_it_off(caplog):
         off.run(NOBODY, 59.0 * number)
     assert off.run(NOBODY, 1e6) == float("inf")
     assert reports(caplog) == []
+
+
+STALLS = """
+    import logging, os, time
+    import taskgraph as tg
+    from taskgraph.loop import scheduler
+
+    scheduler.SHORTEST_S = 1000  # no boundary shows that the steps get on
+
+    def note(record):
+        with open(f"{os.getpid()}.txt", "a") as file:
+            print(record.getMessage().partition(" s: ")[2], file=file)
+
+    def hangs():
+        while len(os.listdir()) < 2: time.sleep(0.1)
+
+    def program(comm):
+        for step in comm.steps(50):
+            hangs() if (comm.rank, step) == (1, 40) else time.sleep(0.1)
+            comm.allreduce(step)
+
+    logging.getLogger("taskgraph.runtime.sidecar.stall").addFilter(note)
+    tg.run(program, stall_timeout_s=2, progress="off")
+"""
+
+
+def test_a_loop_that_stalls_shows_its_own_lines_and_a_rank_that_waits_for_it_one_line(mpirun, tmp_path):
+    assert mpirun.run(STALLS, ranks=2, cwd=tmp_path).status == 0
+    (waits,), (computes, *stack) = sorted(path.read_text().splitlines() for path in tmp_path.iterdir())
+    assert waits.startswith("task 0 waits for task 1 in line") and waits.endswith("step 40, at `comm.allreduce(step)`")
+    assert computes == "task 1 computes in step 40"
+    assert [line.split()[-1] for line in stack[:4:2]] == ["program", "hangs"]

@@ -111,6 +111,9 @@ class Runnable(Protocol):
     def waits_for(self) -> str:
         """Say what the task waits for, for an error message."""
 
+    def computes(self) -> str:
+        """Say where the task computes, for the report of a stall."""
+
     def take_state(self) -> bool:
         """Take the state for a boundary, in the thread of the task. Return False if the task cannot stop here."""
 
@@ -151,9 +154,9 @@ class Scheduler:
     # ---- an epoch of the engine: from one boundary to the next ----
 
     @property
-    def num_tasks(self) -> int:
-        """The number of tasks of this process."""
-        return len(self._tasks)
+    def tasks(self) -> list[Runnable]:
+        """The tasks of this process."""
+        return list(self._tasks.values())
 
     def join(self, task: Runnable, epoch: int) -> None:
         """Add a task to an epoch. The last one of the rank calls `run`."""

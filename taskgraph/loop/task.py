@@ -13,12 +13,14 @@ import os
 import sys
 import threading
 import time
+import traceback
 import types
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import dropwhile
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -51,7 +53,6 @@ from taskgraph.loop.world import forbid_world
 from taskgraph.program.context import Context
 from taskgraph.program.framework import Framework, SavedParts
 from taskgraph.program.task import Task
-from taskgraph.program.task_messenger import thread_name
 from taskgraph.protocol.quiescence import Quiescence
 
 T = TypeVar("T")
@@ -165,7 +166,7 @@ class LoopTask(Task):
         then = self._then
         self._program.private.start_again(self.id)
         self._context, self._settings = copy_context(), settings.for_new_thread(self._program.private.thread_locals)
-        self.thread = TurnThread(partial(self._context.run, self._run), thread_name(self.id))
+        self.thread = TurnThread(partial(self._context.run, self._run), f"taskgraph-task-{self.id}")
         self.thread.is_done = then.has_returned
         self.result = then.result
         self._keeps_result = True
@@ -299,6 +300,20 @@ class LoopTask(Task):
     def _run_rank(self, ins: object, outs: object) -> None:
         if self._scheduler.run() is Quiescence.END:
             self._ctx.shutdown()
+
+    def steps_of_rank(self) -> int:
+        """Return a number that changes whenever a task of the rank begins a step."""
+        return sum(task.mailbox.steps for task in self._scheduler.tasks)
+
+    def describe_rank(self, running: TaskId | None) -> str:
+        """Return the lines that a task executes, or else one line that says what the tasks of the rank wait for."""
+        tasks = [task for task in self._scheduler.tasks if not task.thread.is_done]
+        for task in tasks:
+            if task.id == running and task.mailbox.has_news:
+                return f"task {task.id} {task.computes()}"
+        waiting = [f"task {task.id} {task.waits_for()}" for task in tasks if not task.mailbox.has_news]
+        more = f"; {len(waiting) - 1} more of its tasks wait" if len(waiting) > 1 else ""
+        return waiting[0] + more if waiting else "its tasks wait for other ranks"
 
     def _save(self) -> list[Large]:
         if not self.thread.ident and not self.thread.is_done:  # the function has not started again yet
@@ -459,6 +474,14 @@ class LoopTask(Task):
         path, step = frame.f_code.co_filename, f" in {self.count}" if self.is_in_loop else ""
         line = linecache.getline(path, frame.f_lineno).strip()
         return f"{said} in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
+
+    def computes(self) -> str:
+        """Say in which step the task computes, with its stack from the function of the program on."""
+        frame, top = self._frame(), self._program.function.__code__
+        stack = [] if frame is None else list(traceback.walk_stack(frame))[::-1]
+        own = traceback.StackSummary.extract(dropwhile(lambda one: one[0].f_code is not top, stack))
+        where = f"in {self.count}" if self.is_in_loop else "outside of its loops"
+        return f"computes {where}\n{''.join(own.format())}".rstrip()
 
     def _frame(self) -> types.FrameType | None:
         """Return the frame of the user's code that the task executes."""
@@ -655,7 +678,7 @@ class LoopTask(Task):
     @property
     def is_alone(self) -> bool:
         """Whether no other task runs in this process."""
-        return self._scheduler.num_tasks == 1
+        return len(self._scheduler.tasks) == 1
 
     def forbid_restart(self, error: UsageError) -> None:
         """Go on, but save no state any more. If this process has to restart a task, end the job with this error."""

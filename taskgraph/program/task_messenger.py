@@ -7,7 +7,7 @@ place of the channel's key and of the epoch (`taskgraph._native.mailbox`).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from taskgraph.ids import Rank, TaskId
 
@@ -34,9 +34,15 @@ class TaskMessage(Protocol):
         """The value."""
 
 
-def thread_name(task: TaskId) -> str:
-    """Return the name of the thread that runs a task, if the task has a thread of its own."""
-    return f"taskgraph-task-{task}"
+@runtime_checkable
+class RunsLoops(Protocol):
+    """A task whose processor runs the loops of all tasks of its rank. Another thread may call these methods."""
+
+    def steps_of_rank(self) -> int:
+        """Return a number that changes whenever a task of the rank begins a step."""
+
+    def describe_rank(self, running: TaskId | None) -> str:
+        """Say what the rank does, given the task whose code runs."""
 
 
 class TaskMessenger(Protocol):

@@ -11,7 +11,7 @@ import traceback
 from taskgraph._native.channel import EpochRunner
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.ids import Rank
-from taskgraph.program.task_messenger import thread_name
+from taskgraph.program.task_messenger import RunsLoops
 
 log = logging.getLogger(__name__)
 
@@ -49,24 +49,23 @@ class StallWatch:
         if self._runner is None:
             return self._timeout_s / 4
         running, awaited = self._runner.running, tuple(self._runner.awaited())
-        seen = (self._runner.number, id(running), awaited if running is None else ())
+        owner = None if running is None else getattr(running.compute, "__self__", None)
+        loops = owner if isinstance(owner, RunsLoops) else None
+        seen = (self._runner.number, id(running), awaited if running is None else (), loops and loops.steps_of_rank())
         if seen != self._seen:
             self._seen, self._since, self._reported = seen, now, False
         elif now - self._since >= self._timeout_s and not self._reported:
             self._reported = True
-            log.warning("%s", self._describe(self._runner, now - self._since))
+            doing = self._describe(self._runner) if loops is None else loops.describe_rank(self._runner.caller)
+            log.warning("rank %d has made no progress for %.0f s: %s", self._rank, now - self._since, doing)
         return self._timeout_s / 4
 
     def finish(self, coordinator: Coordinator) -> None:
         """Do nothing."""
 
-    def _describe(self, runner: EpochRunner, stalled_s: float) -> str:
+    def _describe(self, runner: EpochRunner) -> str:
         running, awaited, caller = runner.running, runner.awaited(), runner.caller
-        thread = self._thread
-        if running is not None and caller is not None:
-            doing = f"task {caller} runs its loop"
-            thread = next((one.ident or 0 for one in threading.enumerate() if one.name == thread_name(caller)), thread)
-        elif running is not None:
+        if running is not None:
             name = getattr(running.compute, "__qualname__", type(running.compute).__name__)
             doing = f"task {running.task} computes in its processor {running.index} ({name})"
         elif caller is not None:
@@ -76,6 +75,6 @@ class StallWatch:
             doing += f" and {len(awaited) - 3} more" if len(awaited) > 3 else ""
         else:
             doing = "it is between two epochs"
-        frame = sys._current_frames().get(thread)
+        frame = sys._current_frames().get(self._thread)
         stack = "" if frame is None else "\n" + "".join(traceback.format_stack(frame)).rstrip()
-        return f"rank {self._rank} has made no progress for {stalled_s:.0f} s: epoch {runner.number}, {doing}{stack}"
+        return f"epoch {runner.number}, {doing}{stack}"
