@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import logging
 import re
 import threading
 import weakref
 
+import numpy as np
 import pytest
 
 import taskgraph as tg
@@ -269,3 +271,25 @@ def test_an_object_that_would_end_with_a_restart_delays_the_next_boundary(caplog
 
     assert tg.run(program, tasks=1, progress="off", rehearse=1) == 1
     assert "an object of type Node is only reached by weak references" in caplog.text
+
+
+class LoadingThread(threading.Thread):
+    def run(self):
+        self.data = np.zeros(1)
+
+
+def adds_attributes(comm):
+    log, loader = logging.getLogger("with attributes"), LoadingThread()
+    loader.start()
+    loader.join()
+    log.count, log.history = 0, []
+    for step in comm.steps(3):
+        loader.data += comm.allreduce(1)
+        log.count += 1
+        log.history.append((comm.rank, step))
+    return loader.data[0], log.count, log.history
+
+
+@pytest.mark.parametrize("rehearse", [0, 1])
+def test_data_that_a_program_adds_to_a_thread_or_a_logger_is_kept(rehearse):
+    assert tg.run(adds_attributes, tasks=2, progress="off", rehearse=rehearse) == (6, 3, [(0, 0), (0, 1), (0, 2)])

@@ -33,6 +33,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.sets import fill_set, layout_of
+from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
     ATOMS,
     array_attributes,
@@ -573,6 +574,7 @@ HANDLERS = _Sequence(is_made_again=True)
 _KINDS: tuple[tuple[Any, Kind], ...] = (
     (ContextVar, _Variable()),
     (threading.local, _ThreadLocal()),
+    ((logging.Logger, threading.Thread), WITH_ADDED),
     (IDENTITIES, AS_IT_IS),
     ((type(threading.Lock()), type(threading.RLock())), LOCK),
     (threading.Event, _Event()),

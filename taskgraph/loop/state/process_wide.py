@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any
 
 from taskgraph.loop.state import figures
+from taskgraph.loop.state.added_attributes import added_to, set_added
 from taskgraph.loop.state.attributes import attributes_of
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS, DICT, HANDLERS, SEQUENCE
@@ -49,13 +50,14 @@ class _Environment(Kind):
 class _Log(Kind):
     """A logger. Its handlers and filters have a place of their own."""
 
-    levels = 1
+    levels = 2
 
     def content(self, value: Any) -> Any:
-        return value.level, value.propagate, value.disabled
+        return value.level, value.propagate, value.disabled, added_to(value)
 
     def fill(self, value: Any, content: Any) -> None:
-        value.level, value.propagate, value.disabled = content
+        value.level, value.propagate, value.disabled, added = content
+        set_added(value, added)
         value.manager._clear_cache()
 
     def items(self, value: Any) -> object:
@@ -186,7 +188,7 @@ class ProcessWide:
                 (f"filters of {one.name}", one.filters, HANDLERS),
             )
             self._private.add(lists, ([], {}) if is_new else None)
-            self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False) if is_new else None)
+            self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False, {}) if is_new else None)
 
     def add_options(self, modules: Iterable[str]) -> list[str]:
         """Add the options of those libraries among some modules that have been imported. Return the names of these."""
