@@ -428,6 +428,24 @@ def test_a_step_that_has_sent_does_not_begin_again_whatever_its_variables_are_ca
     assert tg.run(has_a_buffer_called_recv, tasks=2, progress="off", rehearse=1) == [1, 2, 3, 4, 5, 6]
 
 
+def receives_in_an_inner_loop(comm):
+    found = []
+    for value in comm.steps(0 if comm.rank else 1):
+        while True:
+            more = comm.recv()
+            value += more
+            found.append(value)
+            if not more:
+                break
+    for step in comm.steps(4 if comm.rank else 0):
+        comm.send(3 - step, 0)
+    return found
+
+
+def test_a_receive_to_which_an_inner_loop_has_come_back_is_not_the_start_of_a_step():
+    assert tg.run(receives_in_an_inner_loop, tasks=2, progress="off", rehearse=1) == [3, 5, 6, 6]
+
+
 def draws(comm):
     own, other = comm.state(drawn=[comm.rng.random()]), comm.Dup()
     for _ in comm.steps(3):

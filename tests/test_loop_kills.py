@@ -213,12 +213,15 @@ IMPORTS_ALL = """
     import taskgraph as tg
 
     def program(comm):
-        rows = []
-        atexit.register(lambda: comm.rank or print(len(rows), "rows"))
+        global rank
+        rows, rank = [], comm.rank
+        atexit.register(lambda: rank or print(len(rows), "rows"))
         atexit.unregister(atexit.register(lambda: print("never")))
         for step in comm.steps(array(60)):
             rows.append(comm.allreduce(sum(ones(3))))
             time.sleep(0.01)
+            if rank == 0:
+                atexit.register(print, end=".")
 
     tg.run(program, progress="off")
 """
@@ -227,7 +230,7 @@ IMPORTS_ALL = """
 def test_a_script_may_import_all_of_numpy_and_report_at_its_exit(mpirun):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 step=50", "PYTHONHASHSEED": "random"}
     done = mpirun.run(IMPORTS_ALL, ranks=2, ulfm=True, env=env)
-    assert "1 failure survived" in done.stderr and done.stdout == "60 rows\n", done
+    assert "1 failure survived" in done.stderr and done.stdout == 60 * "." + "60 rows\n", done
 
 
 FARM = """

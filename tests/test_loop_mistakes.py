@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import numpy as np
 import pytest
 
@@ -42,6 +44,14 @@ def reduces_different_sizes(comm):
     comm.Reduce(given, given.copy())
 
 
+def reduces_by_different_operations(comm):
+    comm.allreduce(1, op=min if comm.rank else max)
+
+
+def sends_itself(comm):
+    comm.bcast(copy.deepcopy({"comm": comm}))
+
+
 def uses_a_freed_communicator(comm):
     other = comm.Dup()
     other.Free()
@@ -56,6 +66,8 @@ MISTAKES = {
     waits_for_any: "task 0 waits for task 1 with tag 3 or task 1 with tag 4 in line",
     both_send_synchronously: r"task 0 waits for task 1 .* at `comm.ssend",
     reduces_different_sizes: "combines 3 items of type float64 with 1 of type float64",
+    reduces_by_different_operations: r"called allreduce\(op=MAX\) .* allreduce\(op=MIN\)",
+    sends_itself: "comm, its requests and its files belong to one task",
     uses_a_freed_communicator: "this communicator was used after its Free",
 }
 

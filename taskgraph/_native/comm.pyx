@@ -282,7 +282,8 @@ cdef class NativeComm:
 
         That is not an array with its memory, because a snapshot would separate such an array from its tensor.
         """
-        self.target(buf, "buf")
+        if type(self.target(buf, "buf")) is not ndarray:
+            return self._with_own_datatype(buf)
         return bytearray() if buf is None else tuple(buf) if type(buf) is list else buf
 
     cpdef _request(self, number, bint receives, buffer):
@@ -306,14 +307,15 @@ cdef class NativeComm:
     def allreduce(self, sendobj, op=None):
         """Combine the objects of all tasks, by default by ``+``. Return the result on all tasks."""
         cdef tuple call = self.reduction(op)
-        if call[4]:
-            sendobj = self._to_combine(sendobj, op)
+        cdef bint is_number = type(sendobj) is int or isinstance(sendobj, float)
+        cdef bint is_array = type(sendobj) is ndarray and is_plain(<ndarray>sendobj)
+        given = sendobj if is_number or (is_array and not call[4]) else self._to_combine(sendobj, op)
         cdef int tag = self.numbered(call[0])
         if self.box.is_usable() or self.size == 1:
-            found = self.reduced(tag, sendobj, call[1])
+            found = self.reduced(tag, given, call[1])
         else:
-            found = self._services.once(self._reduced, tag, sendobj, call[1])
-        return self._apart(found, sendobj) if found is sendobj else found
+            found = self._services.once(self._reduced, tag, given, call[1])
+        return self._apart(found, sendobj) if found is sendobj and not is_number else found
 
     def _reduced(self, int tag, value, combine):
         return self.reduced(tag, value, combine)

@@ -6,7 +6,6 @@ any number of processes. MPI does not guarantee this.
 
 from __future__ import annotations
 
-import copy
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
@@ -16,6 +15,7 @@ from typing import Any, NoReturn, Protocol, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph._native.channel import own_copy
 from taskgraph._native.comm import NativeComm, Placeholder
 from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
@@ -40,7 +40,8 @@ from taskgraph.loop.methods import ProgramMethods, TaskServices
 from taskgraph.loop.missing import instead_of
 from taskgraph.loop.operations import Combine, checked, for_buffers, for_objects, may_change, name_of
 from taskgraph.loop.requests import Message, PersistentRequest, Request, let_mpi4py_wait
-from taskgraph.loop.selections import Selection, is_selection, select
+from taskgraph.loop.selections import Selection, is_selection, select, with_own_datatype
+from taskgraph.program.codec import Codec
 from taskgraph.program.task_messenger import MOST_TAG
 
 T = TypeVar("T")
@@ -95,6 +96,12 @@ class Comm(NativeComm, ProgramMethods):
             (type(self), self._services, self._group, self._group[self.rank], self._context),
             (self.__dict__, {"_calls": self._calls, "_is_freed": self._is_freed}),
         )
+
+    def __deepcopy__(self, memo: object = None) -> Comm:
+        """Return the communicator itself. A copy would count its collectives apart."""
+        return self
+
+    __copy__ = __deepcopy__
 
     def __bool__(self) -> bool:
         """Return False after `Free`. The communicator then equals ``MPI.COMM_NULL``."""
@@ -223,11 +230,12 @@ class Comm(NativeComm, ProgramMethods):
         """Return a tag that may be no plain number, or `ANY`."""
         if is_receive and tag == any_tag():
             return ANY
-        if isinstance(tag, int | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
+        if isinstance(tag, int | float | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
             return int(tag)
         raise UsageError(f"tag={tag!r} is wrong: a tag is an integer from 0 to {MOST_TAG}")
 
     _check_buffers, _dtype_of, _in_place = staticmethod(check_buffers), staticmethod(dtype_of), staticmethod(in_place)
+    _with_own_datatype = staticmethod(with_own_datatype)
 
     def _read_buffer(self, buffer: Any, argument: str) -> NDArray[Any]:
         """Return the memory of a buffer argument, or what its derived datatype selects."""
@@ -258,11 +266,12 @@ class Comm(NativeComm, ProgramMethods):
 
     def _apart(self, found: Any, given: Any) -> Any:
         """Return the result of a collective, or a copy if it is the object that this task has given itself."""
-        return copy.deepcopy(found) if found is given else found
+        return _as_if_sent(found) if found is given else found
 
     def _to_combine(self, given: Any, op: Any) -> Any:
-        """Return the object that a reduction begins with: a copy if the operation may change it."""
-        return copy.deepcopy(given) if may_change(op) else given
+        """Return the object that a reduction begins with: a copy, if it may be changed or become part of the result."""
+        is_array = type(given) is np.ndarray and not given.dtype.hasobject
+        return given if is_array and not may_change(op) else _as_if_sent(given)
 
     def barrier(self) -> None:
         """Wait until all tasks have called this."""
@@ -542,7 +551,7 @@ class Comm(NativeComm, ProgramMethods):
 
         With `MPI.UNDEFINED` as color, return `MPI.COMM_NULL`. It is None if the program does not use mpi4py.
         """
-        return self._split(Comm, color, key) or comm_null()
+        return self._split(Comm, int(color), int(key)) or comm_null()
 
     def _split(self, cls: type[C], color: int, key: int) -> C | None:
         mailbox = self._services.mailbox
@@ -649,6 +658,11 @@ class Grid(Comm, GridMethods):
 
 
 _BARRIER, _ALLGATHER, _ALLGATHER_BUFFERS, _SPLIT = map(describe, ("barrier", "allgather", "Allgather", "Split"))
+
+
+def _as_if_sent(value: object) -> Any:
+    """Return the copy of a value that another task would get."""
+    return own_copy(value, Codec())
 
 
 def _same(cls: type[Comm], *arguments: Any) -> Comm:

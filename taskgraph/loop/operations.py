@@ -44,6 +44,9 @@ _ELEMENTWISE: dict[str, Combine] = {
     "NO_OP": lambda a, b: a,
 }
 
+_SAME_AS = {"add": "SUM", "max": "MAX", "maximum": "MAX", "min": "MIN", "minimum": "MIN"}
+"""Functions of Python and NumPy, and the operations that they stand for."""
+
 _OWN = "an operation"
 """The name of each operation that a program has made by ``MPI.Op.Create``."""
 
@@ -109,4 +112,5 @@ def name_of(op: Any) -> str:
         return "SUM"
     if mpi is not None and isinstance(op, mpi.Op):
         return next((name for name in _ELEMENTWISE if op == getattr(mpi, name)), _OWN)
-    return getattr(op, "__name__", type(op).__name__)
+    name = getattr(op, "__name__", type(op).__name__)
+    return _SAME_AS.get(name, name)

@@ -109,6 +109,7 @@ class Request(NativeRequest):
             return False
         if message is not None and self._buffer is not None:
             self._comm._fill(self._comm._as_target(self._buffer, "buf"), message.value, message.source)
+            self._buffer = message.value  # the program may change its buffer now, so `wait` must not fill it again
         if status is not None:
             self._describe(status, message)
         return True
@@ -259,11 +260,9 @@ def let_mpi4py_wait() -> None:
         return
     for theirs, own in (mpi.Request, Request), (mpi.Prequest, PersistentRequest):
         names: dict[str, Any] = gc.get_referents(theirs.__dict__)[0]
-        for name, function in vars(own).items():
-            if isinstance(function, staticmethod):
-                names[name] = staticmethod(_for_both(getattr(theirs, name), getattr(own, name)))
-        for name in names.keys() & {"wait", "Wait", "test", "Test", "Start"}:  # as in `MPI.Request.Wait(request)`
-            names[name] = _for_both(getattr(theirs, name), getattr(own, name))
+        for name in [name for name in names if name[0] != "_" and hasattr(own, name)]:
+            call = _for_both(getattr(theirs, name), getattr(own, name))  # also for `MPI.Request.Wait(request)`
+            names[name] = staticmethod(call) if isinstance(vars(own).get(name), staticmethod) else call
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(theirs))
         _known_to.append(theirs)
 

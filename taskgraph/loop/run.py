@@ -49,6 +49,11 @@ class _LoopJob(Job):
         assert self.private is not None
         return replace(super().program(), returns_result=True, compare=partial(keep_differing, self.private))
 
+    def step_of(self, task_id: TaskId) -> int | None:
+        """Return how many steps a task has done before its current one, or None outside of its loops."""
+        task = self.made[task_id]
+        return task.steps_before if task.is_in_loop else None
+
     def _reporter(self, launched: Launched | None) -> Reporter:
         return Reporter(self.config, launched, self._position)
 
@@ -171,7 +176,7 @@ def _start(job: _LoopJob, program: Program) -> Any:
     job.private = program.private
     before, own_figures = generators.begin_job(), figures.take()
     watch_executors()
-    exit_handlers = ExitHandlers()
+    exit_handlers = ExitHandlers(program.private, job.step_of)
     exit_handlers.begin()
     program.standard_input.begin()
     try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -27,6 +29,16 @@ def is_selection(buffer: Any) -> bool:
     """Return whether a buffer argument has a derived datatype."""
     datatype: Any = buffer[-1] if isinstance(buffer, list | tuple) and len(buffer) > 1 else None
     return hasattr(datatype, "Get_extent") and not datatype.is_predefined
+
+
+def with_own_datatype(buffer: Any) -> tuple[Any, ...]:
+    """Return a buffer argument with a copy of its derived datatype. MPI allows to free that while a request is open."""
+    return *buffer[:-1], _datatype_from(pickle.dumps(buffer[-1]))
+
+
+@cache
+def _datatype_from(description: bytes) -> Any:
+    return pickle.loads(description).Commit()
 
 
 def select(buffer: Any, argument: str) -> Selection:

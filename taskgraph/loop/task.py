@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import dropwhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import numpy as np
 
@@ -160,6 +160,9 @@ class LoopTask(Task):
             program.restarted = program.restarted or time.time_ns()
         self._places = Places()
         self._start_again()  # here, as the progress display may read `thread` and `count` before `init` runs
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("comm, its requests and its files belong to one task: leave them out, as by __getstate__")
 
     def _start_again(self) -> None:
         """Start the function again from the last snapshot."""

@@ -44,6 +44,8 @@ def reductions_of_objects(comm, size, root):
     given = numbers(comm, size)
     different = (1 if comm.rank == root else given, given.astype("f4") if comm.rank == root else given)
     sums = [comm.allreduce(one) for one in (given[None], given.sum(), np.int64(size), [comm.rank], *different)]
+    sums += [comm.allreduce((comm.rank, given), MPI.MAXLOC), comm.scan([given]), comm.reduce([given], root=root)]
+    given += 1  # no result contains this array itself
     return sums, comm.reduce(given, root=root), comm.exscan(comm.rank), comm.allreduce((size, comm.rank), MPI.MAXLOC)
 
 
@@ -69,9 +71,11 @@ def requests(comm, size, root):
     send, never = comm.Issend(given, right, tag=5), comm.irecv(tag=6)
     is_early = send.Test()
     comm.Barrier()
-    receive = comm.Irecv(found, left)
+    datatype = MPI.DOUBLE.Create_contiguous(size + 1).Commit()
+    receive = comm.Irecv([found, 1, datatype], left)
+    datatype.Free()
     are_all = MPI.Request.Testall([receive, never])
-    never.Cancel()
+    MPI.Request.Cancel(never)
     MPI.Request.Waitall([receive, never], statuses)
     MPI.Request.Wait(send)
     first, second = statuses
@@ -79,7 +83,7 @@ def requests(comm, size, root):
 
 
 def communicators(comm, size, root):
-    half = comm.Split(comm.rank % 2, -comm.rank)
+    half = comm.Split(comm.rank % 4 / 2, -comm.rank)
     grid = half.Create_cart([half.size], [True])
     others = grid.Dup(), half.Dup(), comm.Dup()
     sends = [one.isend(number, one.rank) for number, one in enumerate(others)]

@@ -8,31 +8,60 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from taskgraph.ids import TaskId
 from taskgraph.loop.state.origin import is_of_program
+from taskgraph.loop.state.private import PrivateValues
 
 _REGISTER = atexit.register
 
 
-class _Handler(partial[Any]):
-    """A call at the exit. It equals its function, which the program may give to `atexit.unregister`."""
+@dataclass(eq=False)
+class _Handler:
+    """A call at the exit, with the global variables of its task."""
 
     function: object
+    call: Callable[[], object]
+    thread: threading.Thread
+    task: TaskId
+    private: PrivateValues
+    is_registered: bool = True
+
+    def __call__(self) -> None:
+        other = self.private.runs
+        self.private.let_run(self.task)
+        try:
+            self.call()
+        finally:
+            self.private.let_run(self.task if other is None else other)
 
     def __eq__(self, other: object) -> bool:
-        return other is self if isinstance(other, _Handler) else other == self.function
+        """Only `atexit.unregister` compares handlers. Return True if the task itself gives it the function."""
+        is_meant = other == self.function and self.private.runs == self.task
+        self.is_registered = self.is_registered and not is_meant
+        return is_meant
 
     __hash__ = object.__hash__
 
 
 class ExitHandlers:
-    """Lets the handlers of a restarted task replace those that the same line has registered before."""
+    """Lets the handlers of a restarted task replace those that the same line has registered in the same step.
 
-    def __init__(self) -> None:
-        self._registered: dict[object, tuple[threading.Thread, list[_Handler]]] = {}
+    Parameters
+    ----------
+    step_of
+        Returns the step of a task, or None outside of its loops.
+    """
+
+    def __init__(self, private: PrivateValues, step_of: Callable[[TaskId], int | None]) -> None:
+        self._private = private
+        self._step_of = step_of
+        self._registered: defaultdict[object, list[_Handler]] = defaultdict(list)
 
     def begin(self) -> None:
         """Begin to notice handlers."""
@@ -43,15 +72,16 @@ class ExitHandlers:
         atexit.register = _REGISTER
 
     def _register(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        caller, thread = sys._getframe(1), threading.current_thread()
-        if not is_of_program(caller.f_globals.get("__name__")):
+        caller, thread, task = sys._getframe(1), threading.current_thread(), self._private.runs
+        if task is None or not is_of_program(caller.f_globals.get("__name__")):
             return _REGISTER(function, *arguments, **keywords)
-        place = thread.name, caller.f_code, caller.f_lineno  # all threads of a task have the same name
-        owner, handlers = self._registered.get(place, (thread, []))
-        while owner is not thread and handlers:
-            atexit.unregister(handlers.pop())
-        handler = _Handler(function, *arguments, **keywords)
-        handler.function = function
-        self._registered[place] = thread, [*handlers, handler]
-        _REGISTER(handler)
+        place = task, thread.name, self._step_of(task), caller.f_code, caller.f_lineno  # a restart keeps the name
+        handlers = self._registered[place]
+        new = _Handler(function, partial(function, *arguments, **keywords), thread, task, self._private)
+        earlier = next((one for one in handlers if one.is_registered and one.thread is not thread), None)
+        if earlier is None:
+            handlers.append(new)
+            _REGISTER(new)
+        else:
+            vars(earlier).update(vars(new))  # it keeps its place in the order of the calls
         return function

@@ -95,6 +95,8 @@ def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
     if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # the number of the step
         return False
     before = instructions[start + 1 : here]
+    if any(one.is_jump_target for one in before):  # an inner loop may have come back here
+        return False
     called = [one.argval for one in before if _loads_method(one)][-1:]
     return not _RECEIVES.isdisjoint(called) and all(one.opname.startswith(_LOADS) for one in before)
 
