@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import io
 
@@ -57,3 +58,24 @@ def test_figures_are_kept(program):
         found.append(tg.run(program, tasks=2, progress="off", rehearse=rehearse))
         plt.close("all")
     assert found[0] == found[1]
+
+
+def draws_in_two_loops(comm):
+    for _ in range(2):
+        for step in comm.steps(4):
+            plt.plot([comm.allreduce(step)])
+    return len(plt.gca().lines)
+
+
+# When a curve of a task ends while another task runs, matplotlib misses it among the parents of a transform.
+@pytest.mark.filterwarnings("ignore:Exception ignored.*TransformNode:pytest.PytestUnraisableExceptionWarning")
+def test_a_figure_of_the_script_keeps_its_window_and_can_be_closed_after_restarts():
+    figure, _ = plt.subplots()
+    canvas = figure.canvas
+    try:
+        assert tg.run(draws_in_two_loops, tasks=2, progress="off", rehearse=1) == 8
+        assert figure.canvas is canvas
+    finally:
+        plt.close(figure)
+        del figure, canvas, _
+        gc.collect()

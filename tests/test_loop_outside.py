@@ -27,6 +27,14 @@ from contourpy import contour_generator
 import taskgraph as tg
 from taskgraph.loop import scheduler
 
+outside.plt.close(outside.CURVES)  # or the tasks of all tests would have this figure
+
+
+@pytest.fixture(autouse=True)
+def closes_the_figure():
+    yield
+    outside.plt.close(outside.CURVES)
+
 
 class Plain:
     """Runs a program as an ordinary loop in one process."""

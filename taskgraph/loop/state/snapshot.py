@@ -117,7 +117,8 @@ class LoopState:
         modules: list[types.ModuleType] = []
         roots = variables | generators.of_thread() | _made_outside(private) | _made_outputs(private, type(task))
         for path, value, kind in reach(roots, (type(task),), modules=modules):
-            self._found[path] = value, kind
+            if not (figures.is_whole(value) and value in private):  # a figure of the script is restored part by part
+                self._found[path] = value, kind
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [one for one, kind in self._found.values() if kind is TENSOR or type(one) is np.ndarray]
         self._paths = {id(value): path for path, (value, _) in self._found.items()}
