@@ -162,7 +162,11 @@ def run(
         )
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
-    return _start(job, program)
+    try:
+        return _start(job, program)
+    except Exception as error:
+        error.__traceback__ = _of_program(error)
+        raise
 
 
 def _start(job: _LoopJob, program: Program) -> Any:
@@ -181,9 +185,6 @@ def _start(job: _LoopJob, program: Program) -> Any:
     program.standard_input.begin()
     try:
         status = job.start()
-    except Exception as error:
-        error.__traceback__ = _of_program(error)
-        raise
     finally:
         for task in job.made.values():
             task.close()
