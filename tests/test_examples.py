@@ -27,10 +27,11 @@ EACH_LOOP = pytest.mark.parametrize("name", [*LOOPS, pytest.param("train", marks
 def in_one_process(script: Path, *arguments: object) -> str:
     """Run a script without MPI. Return what it prints."""
     plain = {name: value for name, value in os.environ.items() if not name.startswith("TASKGRAPH_")}
-    environ = plain | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    environ = plain | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "TASKGRAPH_PROGRESS": "off"}
     command = [sys.executable, script, *arguments]
     done = subprocess.run(list(map(str, command)), env=environ, capture_output=True, text=True, timeout=240)
-    assert (done.returncode, done.stderr) == (0, "")
+    errors = re.sub(r"\d+ % of the time goes into .*\n", "", done.stderr)  # this advice depends on the machine's load
+    assert (done.returncode, errors) == (0, "")
     return done.stdout
 
 

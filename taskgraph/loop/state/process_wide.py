@@ -56,9 +56,10 @@ class _Log(Kind):
         return value.level, value.propagate, value.disabled, added_to(value)
 
     def fill(self, value: Any, content: Any) -> None:
-        value.level, value.propagate, value.disabled, added = content
+        level, value.propagate, value.disabled, added = content
         set_added(value, added)
-        value.manager._clear_cache()
+        if level != value.level:  # this visits all loggers
+            value.setLevel(level)
 
     def items(self, value: Any) -> object:
         return value
@@ -121,6 +122,12 @@ def own_outputs() -> dict[str, object]:
     }
 
 
+def _is_within_library(logger: logging.Logger) -> bool:
+    """Return whether a logger is that of an inner module of a library. Its import has set it up for all tasks."""
+    module = logger.name.partition(".__")[0]  # PyTorch has several for a module, with such endings
+    return "." in module and module in sys.modules and not is_of_program(module)
+
+
 def _let_append() -> None:
     """Let the files of loggers and of the program's own streams write at their ends.
 
@@ -181,14 +188,17 @@ class ProcessWide:
             return
         is_new, self._num_loggers = self._num_loggers > 0, number
         for one in loggers():
-            if is_new and one not in self._private:
+            if one in self._private:
+                continue
+            if is_new:
                 self.new_loggers.append(one.name)
+            is_of_task = is_new and not _is_within_library(one)
             lists = (
                 (f"handlers of logger {one.name}", one.handlers, HANDLERS),
                 (f"filters of {one.name}", one.filters, HANDLERS),
             )
-            self._private.add(lists, ([], {}) if is_new else None)
-            self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False, {}) if is_new else None)
+            self._private.add(lists, ([], {}) if is_of_task else None)
+            self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False, {}) if is_of_task else None)
 
     def add_options(self, modules: Iterable[str]) -> list[str]:
         """Add the options of those libraries among some modules that have been imported. Return the names of these."""
