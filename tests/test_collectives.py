@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import operator
 import queue
 import random
 from collections import Counter, deque
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from taskgraph._native.comm import Placeholder
 from taskgraph.loop import pieces
 from taskgraph.loop.collectives import Collective, Join, joins, tree
 
@@ -173,6 +175,7 @@ def test_between_hosts_a_long_array_travels_once_however_many_processes_they_hav
     ("call", "expected"),
     [
         (lambda call, own: call.down(own), lambda own: 37),
+        (lambda call, own: call.scan([own], operator.add), lambda own: list(range(own + 1))),
         (lambda call, own: call.gather(own), lambda own: list(range(50)) if own == 37 else None),
         (lambda call, own: call.scatter(range(50) if own == 37 else ()), lambda own: own),
         (
@@ -180,10 +183,36 @@ def test_between_hosts_a_long_array_travels_once_however_many_processes_they_hav
             lambda own: [(source, own) for source in range(50)],
         ),
     ],
-    ids=["bcast", "gather", "scatter", "alltoall"],
+    ids=["bcast", "scan", "gather", "scatter", "alltoall"],
 )
 def test_for_short_values_no_task_of_50_sends_or_receives_more_than_6_messages(call, expected):
     tasks = Tasks(range(50), range(50))
     assert tasks.run(lambda member: call(Collective(member, 0, 37), member.rank)) == list(map(expected, range(50)))
     for end in (0, 1):
         assert max(Counter(message[end] for message in tasks.sent).values()) <= 6
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 8, 13])
+def test_values_take_the_way_of_long_arrays_only_if_all_have_the_same_form(size):
+    def reduces(member, forms):
+        return Collective(member, 0).reduce(str(member.rank), bracket, forms.get(member.rank, "long"))
+
+    tasks = Tasks(range(size), range(size))
+    assert all(isinstance(one, Placeholder) for one in tasks.run(reduces, {}))
+    assert not any(isinstance(value, str) for *_, value in tasks.sent)
+    for task, form in itertools.product(range(size), [None, "longer"][:size]):
+        assert tasks.run(reduces, {task: form}) == [in_order(range(size))] + [None] * (size - 1)
+
+
+def test_in_a_scan_the_tasks_of_a_host_combine_before_anything_travels():
+    tasks = Tasks(range(16), [0] * 8 + [1] * 8)
+    tasks.run(lambda member: Collective(member, 0).scan(np.ones(1), np.add))
+    assert tasks.crossing == 2
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+def test_in_a_scan_of_long_arrays_each_task_sends_one_in_pieces(is_exclusive):
+    tasks, array = Tasks(range(10), range(10)), np.arange(1000)
+    found = tasks.run(lambda member: pieces.scan(member, 0, array, np.add, is_exclusive=is_exclusive))
+    assert np.array_equal(found[is_exclusive:], np.outer(range(1, 11 - is_exclusive), array))
+    assert Counter((source, len(piece)) for source, _, piece in tasks.sent) == {(task, 100): 10 for task in range(9)}

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import collections
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.loop import pieces
 
 
 @pytest.mark.parametrize("method", ["Allreduce", "Reduce", "Scan", "Exscan", "Reduce_scatter_block"])
@@ -18,6 +20,18 @@ def test_a_reduction_into_a_buffer_of_another_type_or_size_is_refused(method, dt
 
     with pytest.raises(tg.UsageError, match=f"sendbuf .*3 items.* {size}"):
         tg.run(reduces, tasks=1, progress="off")
+
+
+@pytest.mark.parametrize("method", ["reduce", "scan", "exscan", "Reduce", "Scan", "Exscan"])
+@pytest.mark.parametrize("op", [None, np.maximum])
+def test_long_arrays_are_combined_in_pieces(method, op):
+    def reduces(comm):
+        array = np.ones(pieces.VERY_LONG // 8)
+        getattr(comm, method)(array, *[array.copy()] * method.istitle(), op=op)
+
+    name = method.lower().removeprefix("ex")
+    with mock.patch.object(pieces, name, side_effect=InterruptedError), pytest.raises(InterruptedError):
+        tg.run(reduces, tasks=3, progress="off")
 
 
 def different_types(comm):

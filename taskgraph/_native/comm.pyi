@@ -167,6 +167,7 @@ class NativeComm:
         `tag` describes the call; the number of the call is added here.
         """
 
+    def _is_long(self, array: NDArray[Any]) -> bool: ...
     def _tree(self) -> Any:
         """Return the tree for reductions."""
 

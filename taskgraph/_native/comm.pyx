@@ -321,16 +321,20 @@ cdef class NativeComm:
         return self.reduced(tag, value, combine)
 
     cdef object reduced(self, int tag, object value, object combine):
-        """Combine objects. Add them in pieces if all tasks have long arrays of one form: a first round shows that."""
+        """Combine objects, in pieces if all tasks have long arrays of one form: a first round shows that."""
         given = value
-        if combine is plus and is_simple(value) and cnp.PyArray_ISNUMBER(<ndarray>value) and self.is_long(value):
-            given = Placeholder((value.shape, value.dtype) if value.dtype.isnative else None)
+        if is_simple(value) and self.is_long(value):
+            form = self._form_of(value, combine, LONG_BYTES)
+            given = value if form is None else Placeholder(form)
         found = self.together(tag, given, combine, None)
         if type(found) is not Placeholder:
             return found
-        if (<Placeholder>found).form is None:
+        if (<Placeholder>found).form is None or combine(value[:0], value[:0]).dtype != value.dtype:
             return self.together(tag, value, combine, None)
-        return self._in_pieces(tag, value, add, np.empty_like(value))
+        return self._in_pieces(tag, value, combine, np.empty_like(value))
+
+    def _is_long(self, ndarray array):
+        return self.is_long(array)
 
     cdef bint is_long(self, ndarray array) except -1:
         """Return whether the processes combine an array faster in pieces."""

@@ -204,20 +204,50 @@ class Collective:
     def _hear(self, source: int) -> Any:
         return self._members._hear(self.tag, source)
 
-    def up(self, value: Any, combine: Combine) -> Any:
-        """Combine the values of all tasks in their order. Return the result on the root."""
-        root, step = self._root, 1
-        while step < self._size and not self._rank & step:
-            if self._rank + step < self._size:
-                value = combine(value, self._hear(self._rank + step))
-            step *= 2
-        if self._rank:
-            self._say(self._rank - step, value)
-        elif root:
-            self._say(root, value)
-        if self._rank != root:
+    def reduce(self, value: Any, combine: Combine, form: object = None) -> Any:
+        """Combine the values of all tasks in their order. Return the result on the root.
+
+        If all tasks give the same `form`, that of a long array, nothing is combined, and each gets a `Placeholder`.
+        """
+        totals = self._up(value, combine, form)
+        if not totals:
+            return _LONG
+        if self._rank == 0 and self._root:
+            self._say(self._root, totals[-1])
+        if self._rank != self._root:
             return None
-        return self._hear(0) if root else value
+        return self._hear(0) if self._root else totals[-1]
+
+    def _way_up(self) -> tuple[int, list[int]]:
+        """Return the task that gets the total of this one, and those whose totals this one gets. Task 0 is the top."""
+        below, step = [], 1
+        while self._rank + step < self._size and not self._rank & step:
+            below.append(self._rank + step)
+            step *= 2
+        return self._rank & self._rank - 1, below
+
+    def _up(self, value: Any, combine: Combine, form: object) -> list[Any]:
+        """Combine values towards task 0. Return the own value, and the total after each task below this one.
+
+        A task with a long array sends its form first, and is told whether all have the same. If so, return nothing.
+        """
+        above, below = self._way_up()
+        heard = [self._hear(task) for task in below]
+        is_long = form is not None and all(isinstance(one, Placeholder) and one.form == form for one in heard)
+        if is_long and self._rank:
+            self._say(above, Placeholder(form))
+            is_long = self._hear(above)
+        for task, one in zip(below, heard, strict=True):
+            if isinstance(one, Placeholder):
+                self._say(task, is_long)
+        if is_long:
+            return []
+        totals = [value]
+        for task, one in zip(below, heard, strict=True):
+            totals.append(combine(totals[-1], self._hear(task) if isinstance(one, Placeholder) else one))
+        if self._rank:
+            self._say(above, totals[-1])
+        return totals
 
     def _way_down(self) -> tuple[int | None, list[tuple[int, range]]]:
         """Return the task above this one, seen from the root, and those below it, each with the tasks that it serves.
@@ -248,7 +278,7 @@ class Collective:
     def gather(self, value: Any) -> list[Any] | None:
         """Return the values of all tasks on the root."""
         short = self._if_short(value)
-        found = self.up([short], operator.add) if self._size > FEW else [short] * self._size
+        found = self.reduce([short], operator.add) if self._size > FEW else [short] * self._size
         if self._rank == self._root:
             return self._completed(found, value)
         if isinstance(short, Placeholder):
@@ -302,22 +332,27 @@ class Collective:
         found[self._rank] = own
         return [self._hear(task) if isinstance(one, Placeholder) else one for task, one in enumerate(found)]
 
-    def scan(self, value: Any, combine: Combine) -> Any:
-        """Return the combination of the values of the tasks up to this one."""
-        step = 1
-        while step < self._size:
-            if self._rank + step < self._size:
-                self._say(self._rank + step, value)
-            if self._rank >= step:
-                value = combine(self._hear(self._rank - step), value)
-            step *= 2
-        return value
+    def scan(self, value: Any, combine: Combine, form: object = None) -> Any:
+        """Return the combination of the values of the tasks up to this one. `form` is as in `reduce`.
 
-    def shift(self, value: Any, combine: Combine) -> Any:
-        """Return the scan of the previous task, or None on the first."""
-        upto = self.scan(value, combine)
+        Totals go up the tree. Then each task gets the total of all before it (Blelloch 1990). Some are used twice, so
+        `combine` must not change its arguments.
+        """
+        totals = self._up(value, combine, form)
+        if not totals:
+            return _LONG
+        above, below = self._way_up()
+        if self._rank:
+            before = self._hear(above)
+            totals = [combine(before, total) for total in totals[: len(below) or 1]]
+        for at in reversed(range(len(below))):  # the last one has most tasks below it
+            self._say(below[at], totals[at])
+        return totals[0]
+
+    def shift(self, value: Any) -> Any:
+        """Return the value of the previous task, or None on the first."""
         if self._rank + 1 < self._size:
-            self._say(self._rank + 1, upto)
+            self._say(self._rank + 1, value)
         return self._hear(self._rank - 1) if self._rank else None
 
 
@@ -339,7 +374,7 @@ def _is_short(value: Any, levels: int = 2) -> bool:
 KINDS = (
     "barrier", "bcast", "reduce", "allreduce", "gather", "allgather", "scatter", "alltoall", "scan", "exscan",
     "Bcast", "Reduce", "Allreduce", "Scan", "Exscan", "Gather", "Allgather", "Scatter", "Alltoall",
-    "Allreduce of a long buffer", "Reduce of a long buffer", "halo", "Split",
+    "Allreduce of a long buffer", "halo", "Split",
 )  # fmt: skip
 OPERATIONS = (
     "SUM", "PROD", "MAX", "MIN", "LAND", "LOR", "LXOR", "BAND", "BOR", "BXOR", "MAXLOC", "MINLOC", "REPLACE", "NO_OP",

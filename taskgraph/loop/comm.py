@@ -236,6 +236,7 @@ class Comm(NativeComm, ProgramMethods):
 
     _check_buffers, _dtype_of, _in_place = staticmethod(check_buffers), staticmethod(dtype_of), staticmethod(in_place)
     _with_own_datatype = staticmethod(with_own_datatype)
+    _form_of = staticmethod(pieces.form_of)
 
     def _read_buffer(self, buffer: Any, argument: str) -> NDArray[Any]:
         """Return the memory of a buffer argument, or what its derived datatype selects."""
@@ -303,7 +304,21 @@ class Comm(NativeComm, ProgramMethods):
     def reduce(self, sendobj: Any, op: Any = None, root: int = 0) -> Any:
         """Combine the objects of all tasks. Return the result on `root`, and None on the others."""
         given = self._to_combine(sendobj, op)
-        return self._apart(self._call("reduce", root, op).up(given, for_objects(op)), sendobj)
+        return self._apart(self._reduce("reduce", given, op, root), sendobj)
+
+    def _reduce(self, what: str, given: Any, op: Any, root: int) -> Any:
+        """Return the result of `reduce` or `Reduce` on the root."""
+        call, combine = self._call(what, root, op), for_objects(op) if what.islower() else for_buffers(op)
+        form = pieces.form_of(given, combine) if self.size > 2 else None
+        found = call.reduce(given, combine if what.islower() else checked(combine), form)
+        if isinstance(found, Placeholder):
+            return self._once(self._reduce_in_pieces, call.tag, given, combine, root)
+        return found
+
+    def _reduce_in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, root: int) -> Any:
+        self._together_now(tag, 0, operator.add)
+        found = pieces.reduce(self, tag, given.reshape(-1), combine, self._tree(), root)
+        return None if found is None else found.reshape(given.shape)
 
     def gather(self, sendobj: Any, root: int = 0) -> list[Any] | None:
         """Return the list of the objects of all tasks on `root`, and None on the others."""
@@ -340,12 +355,22 @@ class Comm(NativeComm, ProgramMethods):
 
     def scan(self, sendobj: Any, op: Any = None) -> Any:
         """Combine the objects of the tasks up to this one."""
-        given = self._to_combine(sendobj, op)
-        return self._apart(self._call("scan", 0, op).scan(given, for_objects(op)), sendobj)
+        return self._apart(self._scan("scan", self._to_combine(sendobj, op), op), sendobj)
 
     def exscan(self, sendobj: Any, op: Any = None) -> Any:
         """Combine the objects of the tasks before this one. Return None on the first task."""
-        return self._call("exscan", 0, op).shift(self._to_combine(sendobj, op), for_objects(op))
+        return self._scan("exscan", self._to_combine(sendobj, op), op, is_exclusive=True)
+
+    def _scan(self, what: str, given: Any, op: Any, *, is_exclusive: bool = False) -> Any:
+        """Return the result of one of the four scans."""
+        call, combine = self._call(what, 0, op), for_objects(op) if what.islower() else for_buffers(op)
+        form = pieces.form_of(given, combine, max(pieces.VERY_LONG, self.size * pieces.LEAST_PIECE_BYTES))
+        careful = checked(combine) if what.istitle() else _on_copies(combine) if may_change(op) else combine
+        found = call.scan(given, careful, form)
+        if not isinstance(found, Placeholder):
+            return call.shift(found) if is_exclusive else found
+        found = pieces.scan(self, call.tag, given.reshape(-1), combine, is_exclusive=is_exclusive)
+        return None if found is None else found.reshape(given.shape)
 
     # ---- all together: buffers ----
 
@@ -362,25 +387,16 @@ class Comm(NativeComm, ProgramMethods):
     def Reduce(self, sendbuf: Any, recvbuf: Any, op: Any = None, root: int = 0) -> None:
         """Combine the buffers of all tasks, element by element, into `recvbuf` of `root`."""
         given = flat(recvbuf, "recvbuf") if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
-        combine = for_buffers(op)
-        if self.size > 2 and pieces.is_very_long(given) and isinstance(combine, np.ufunc):
-            tag = self._call("Reduce of a long buffer", root, op).tag
-            found = self._once(self._reduce_in_pieces, tag, given, checked(combine), root)
-        else:
-            found = self._call("Reduce", root, op).up(given, checked(combine))
+        found = self._reduce("Reduce", given, op, root)
         if self.rank == root:  # only now, because a program that catches the error has heard all messages of the call
             into = flat(recvbuf, "recvbuf")
             check_reduction(given, into)
             fill_reduced(into, found)
 
-    def _reduce_in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, root: int) -> Any:
-        self._together_now(tag, 0, operator.add)
-        return pieces.reduce(self, tag, given, combine, self._tree(), root)
-
     def _allreduce(self, sendbuf: Any, recvbuf: Any, op: Any) -> None:
         """Do the same as `Allreduce`, for any arguments."""
         (given, into), combine = self._buffers(sendbuf, recvbuf), for_buffers(op)
-        if given.nbytes >= pieces.LONG and self._tree().processes > 2 and isinstance(combine, np.ufunc):
+        if self._is_long(given) and isinstance(combine, np.ufunc):
             tag = self._numbered(describe("Allreduce of a long buffer", 0, name_of(op)))
             check_writable(into)
             found = self._once(self._in_pieces, tag, given, combine, into)
@@ -424,12 +440,12 @@ class Comm(NativeComm, ProgramMethods):
     def Scan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of the tasks up to this one."""
         given, into = self._buffers(sendbuf, recvbuf)
-        fill_reduced(into, self._call("Scan", 0, op).scan(given, checked(for_buffers(op))))
+        fill_reduced(into, self._scan("Scan", given, op))
 
     def Exscan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
         """Combine the buffers of the tasks before this one. The first task keeps its `recvbuf`."""
         given, into = self._buffers(sendbuf, recvbuf)
-        found = self._call("Exscan", 0, op).shift(given, checked(for_buffers(op)))
+        found = self._scan("Exscan", given, op, is_exclusive=True)
         if self.rank:
             fill_reduced(into, found)
 
@@ -663,6 +679,11 @@ _BARRIER, _ALLGATHER, _ALLGATHER_BUFFERS, _SPLIT = map(describe, ("barrier", "al
 def _as_if_sent(value: object) -> Any:
     """Return the copy of a value that another task would get."""
     return own_copy(value, Codec())
+
+
+def _on_copies(combine: Combine) -> Combine:
+    """Return an operation that leaves its arguments as they are."""
+    return lambda a, b: combine(_as_if_sent(a), _as_if_sent(b))
 
 
 def _same(cls: type[Comm], *arguments: Any) -> Comm:

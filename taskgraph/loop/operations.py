@@ -44,6 +44,15 @@ _ELEMENTWISE: dict[str, Combine] = {
     "NO_OP": lambda a, b: a,
 }
 
+_OPERATORS: dict[str, Combine] = {
+    "SUM": operator.add,
+    "PROD": operator.mul,
+    "BAND": operator.and_,
+    "BOR": operator.or_,
+    "BXOR": operator.xor,
+}
+"""What mpi4py does with objects for some of these."""
+
 _SAME_AS = {"add": "SUM", "max": "MAX", "maximum": "MAX", "min": "MIN", "minimum": "MIN"}
 """Functions of Python and NumPy, and the operations that they stand for."""
 
@@ -53,7 +62,10 @@ _OWN = "an operation"
 
 def for_objects(op: Any) -> Combine:
     """Return the operation of a lower-case method. The default is ``+``, which joins lists."""
-    return operator.add if op is None or op is getattr(loaded(), "SUM", None) else op  # an MPI.Op can be called
+    if op is None:
+        return operator.add
+    is_of_mpi = isinstance(op, getattr(loaded(), "Op", ()))
+    return _OPERATORS.get(name_of(op), op) if is_of_mpi else op  # an MPI.Op can be called
 
 
 def may_change(op: Any) -> bool:

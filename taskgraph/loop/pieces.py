@@ -1,11 +1,13 @@
 """Collectives of long arrays. They travel in pieces, so that no process sends or receives much more than two arrays.
 
 The messages depend on where the tasks run. So no task may return before all have begun the call (rule 3 of
-`taskgraph.loop.collectives`): a broadcast, and a reduction to a root, follow a barrier.
+`taskgraph.loop.collectives`): a broadcast, and a reduction to a root, follow a barrier. Only the messages of a scan
+depend on the tasks alone.
 """
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -16,18 +18,44 @@ from taskgraph.loop.buffers import check_buffers
 from taskgraph.loop.collectives import Members, Tree, by_host, middle_of
 from taskgraph.loop.operations import Combine
 
-LONG = 1 << 16
-"""From this number of bytes on, three and more processes reduce an array for all in pieces."""
 VERY_LONG = 1 << 20
 """From this number of bytes on, pieces are worth a barrier."""
 PIECE_BYTES = 1 << 18
-"""The size of the pieces of a broadcast."""
+"""The size of the pieces of a broadcast, and of the largest ones of a scan."""
+LEAST_PIECE_BYTES = 1 << 12
+"""A scan needs a piece for each task to keep all busy. With smaller ones it takes the way of short values."""
 
 
 def is_very_long(value: Any) -> bool:
     """Return whether a value is a plain contiguous array of at least `VERY_LONG` bytes."""
     is_array = type(value) is np.ndarray
     return is_array and value.nbytes >= VERY_LONG and value.flags.c_contiguous and not value.dtype.hasobject
+
+
+def form_of(value: Any, combine: Combine, least_bytes: int = VERY_LONG) -> object:
+    """Return shape and dtype of a long array that can be combined piece by piece, or else None."""
+    if type(value) is not np.ndarray or value.nbytes < least_bytes or value.dtype.kind not in "biufc":
+        return None
+    is_elementwise = combine.signature is None if isinstance(combine, np.ufunc) else combine in _OPERATORS
+    return (value.shape, value.dtype) if is_elementwise else None
+
+
+_OPERATORS = operator.add, operator.mul, operator.and_, operator.or_, operator.xor
+
+
+def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, is_exclusive: bool) -> Any:
+    """Return the combination of the flat arrays of the tasks up to this one, or of those before it.
+
+    Each piece passes through all tasks in their order. So a task receives one array, and sends one.
+    """
+    rank, found = members.rank, list[Any]()
+    for piece in np.array_split(value, max(members.size, value.nbytes // PIECE_BYTES)):
+        before = members._hear(tag, rank - 1) if rank else None
+        upto = combine(before, piece) if rank else piece
+        if rank + 1 < members.size:
+            members._say(tag, rank + 1, upto)
+        found.append(before if is_exclusive else upto)
+    return None if is_exclusive and not rank else np.concatenate(found)
 
 
 def broadcast(members: Members, tag: int, memory: NDArray[np.uint8], root: int, tree: Tree) -> None:

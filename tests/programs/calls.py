@@ -9,6 +9,7 @@ All numbers are small integers, so that no sum depends on its order.
 import random
 import sys
 import zlib
+from functools import partial
 
 import numpy as np
 from mpi4py import MPI
@@ -47,6 +48,16 @@ def reductions_of_objects(comm, size, root):
     sums += [comm.allreduce((comm.rank, given), MPI.MAXLOC), comm.scan([given]), comm.reduce([given], root=root)]
     given += 1  # no result contains this array itself
     return sums, comm.reduce(given, root=root), comm.exscan(comm.rank), comm.allreduce((size, comm.rank), MPI.MAXLOC)
+
+
+def scans(comm, size, root):
+    given, before = numbers(comm, size), np.zeros(size)
+    comm.Exscan(given, before, MPI.MAX)
+    found = [comm.rank and before]
+    for call in (comm.scan, comm.exscan, partial(comm.reduce, root=root), comm.allreduce):
+        found += [call(given[::-1, None]), call(given, np.maximum), call(given.astype(int), MPI.BXOR)]
+        found += [call(1 if comm.rank == root else given), call(given, np.logical_or)]
+    return found
 
 
 def distributions_of_objects(comm, size, root):
@@ -96,6 +107,7 @@ def communicators(comm, size, root):
 
 KINDS = (
     broadcasts, reductions, reductions_of_objects, distributions, distributions_of_objects, requests, communicators,
+    scans,
 )  # fmt: skip
 
 
