@@ -209,13 +209,14 @@ def test_a_task_that_moves_to_another_process_finds_all_that_it_had(mpirun, tmp_
 
 IMPORTS_ALL = """
     import atexit, time
+    from atexit import register
     from numpy import *
     import taskgraph as tg
 
     def program(comm):
         global rank
         rows, rank = [], comm.rank
-        atexit.register(lambda: rank or print(len(rows), "rows"))
+        register(lambda: rank or print(len(rows), "rows"))
         atexit.unregister(atexit.register(lambda: print("never")))
         for step in comm.steps(array(60)):
             rows.append(comm.allreduce(sum(ones(3))))

@@ -26,6 +26,7 @@ from contourpy import contour_generator
 
 import taskgraph as tg
 from taskgraph.loop import scheduler
+from taskgraph.loop.state.origin import is_of_program
 
 outside.plt.close(outside.CURVES)  # or the tasks of all tests would have this figure
 
@@ -124,10 +125,8 @@ def make_module(folder, name, text=COUNT):
 counter = None
 
 
-@pytest.mark.parametrize(("origin", "found"), [("here", 5), ("elsewhere", 15)])
-def test_a_package_that_pip_has_installed_from_a_local_directory_belongs_to_the_program(
-    tmp_path, monkeypatch, origin, found
-):
+@pytest.mark.parametrize("origin", ["here", "elsewhere"])
+def test_a_package_that_pip_has_installed_from_a_local_directory_belongs_to_the_program(tmp_path, monkeypatch, origin):
     name = f"counter_from_{origin}"
     site, record = tmp_path / "site-packages", tmp_path / "site-packages" / f"{name}-1.dist-info"
     record.mkdir(parents=True)
@@ -143,7 +142,8 @@ def test_a_package_that_pip_has_installed_from_a_local_directory_belongs_to_the_
             comm.barrier()
         return counter.calls
 
-    assert tg.run(counts, tasks=3, progress="off") == found
+    assert tg.run(counts, tasks=3, progress="off") == 5
+    assert is_of_program(name) == (origin == "here")
 
 
 def test_the_package_of_the_function_belongs_to_the_program_also_if_it_was_installed(tmp_path, monkeypatch):

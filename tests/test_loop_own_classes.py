@@ -293,3 +293,22 @@ def adds_attributes(comm):
 @pytest.mark.parametrize("rehearse", [0, 1])
 def test_data_that_a_program_adds_to_a_thread_or_a_logger_is_kept(rehearse):
     assert tg.run(adds_attributes, tasks=2, progress="off", rehearse=rehearse) == (6, 3, [(0, 0), (0, 1), (0, 2)])
+
+
+def test_a_thread_that_runs_across_steps_is_named_once(caplog):
+    def program(comm):
+        def watch():
+            done.wait(60)
+
+        done = threading.Event()
+        thread = threading.Thread(target=watch)
+        thread.start()
+        try:
+            for _ in comm.steps(3):
+                comm.barrier()
+        finally:
+            done.set()
+            thread.join()
+
+    tg.run(program, tasks=2, progress="off", rehearse=1)
+    assert caplog.text.count("(watch) runs across steps") == 1

@@ -104,15 +104,20 @@ cdef class Seen:
         state is its `__dict__`.
     copy
         A copy of the array, or None.
+    name
+        The only attribute that counts, or None.
     """
 
     cdef object value
     cdef object cls
     cdef object content
+    cdef object name
 
-    def __init__(self, value, copy=None):
-        self.value, self.cls = value, type(value)
-        if copy is not None:
+    def __init__(self, value, copy=None, name=None):
+        self.value, self.cls, self.name = value, type(value), name
+        if name is not None:
+            self.content = self.names().get(name, Seen)
+        elif copy is not None:
             self.content = copy
         elif type(value) is list or type(value) is set:
             self.content = tuple(value)
@@ -133,6 +138,8 @@ cdef class Seen:
     cdef bint is_same(self) except -1:
         if type(self.value) is not self.cls:    # the program has assigned `__class__`
             return False
+        if self.name is not None:
+            return self.names().get(self.name, Seen) is self.content
         if type(self.content) is bytes:
             return fields_of(self.value) == self.content
         if type(self.content) is not tuple:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import logging
+import threading
 import time
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -20,7 +21,8 @@ from taskgraph.ids import TaskId
 from taskgraph.loop.requests import let_mpi4py_wait
 from taskgraph.loop.state.first_answers import FirstAnswers
 from taskgraph.loop.state.late_imports import LateImports
-from taskgraph.loop.state.origin import add_package_of
+from taskgraph.loop.state.libraries.values import LibraryValues
+from taskgraph.loop.state.origin import add_package_of, runs_program
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import ProcessWide
 from taskgraph.loop.state.sharing import share, share_module
@@ -56,8 +58,8 @@ class Program:
         Checksums of the arrays at module level, at the start of the first loop.
     private
         What each task has outside of the function.
-    process_wide
-        Adds to these what there is once in a process.
+    process_wide, libraries
+        Add to these what there is once in a process, and what the program changes within libraries.
     late_imports
         The modules of the program that the function is the first to import.
     began
@@ -100,11 +102,16 @@ class Program:
         self.answers: dict[TaskId, FirstAnswers] = {}
         self.lost: UsageError | None = None
         self._warned_of: set[str] = set()
+        self._threads = threading.enumerate()
         self.private = PrivateValues()
         self.process_wide = ProcessWide(self.private)
-        share(plain, [self._owner, *args, *keywords.values()], self.private)
+        self.libraries = LibraryValues(self.private)
+        share(plain, [self._owner, *args, *keywords.values()], self.private, self.libraries)
         self.late_imports = LateImports(
-            partial(share_module, plain.__module__, self.private), self.private, self.process_wide
+            partial(share_module, plain.__module__, self.private, self.libraries),
+            self.private,
+            self.process_wide,
+            self.libraries,
         )
         self.late_imports.after_import = let_mpi4py_wait
         self.standard_input = StandardInput()
@@ -126,6 +133,18 @@ class Program:
                     "%s cannot be copied. A task that moves to another process finds there what the script has made: "
                     "the loop must not change it",
                     one,
+                )
+
+    def warn_of_threads(self) -> None:
+        """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
+        for thread in threading.enumerate():
+            if thread not in self._threads and runs_program(thread) and "threads" not in self._warned_of:
+                self._warned_of.add("threads")
+                log.warning(
+                    "the thread %s runs across steps. A failure loses its variables, and it begins again: if the "
+                    "result depends on it, join it in each step, or use a concurrent.futures.Executor, whose results "
+                    "are kept",
+                    thread.name,
                 )
 
     def inputs(self) -> Inputs:

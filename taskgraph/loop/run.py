@@ -19,7 +19,7 @@ from taskgraph.job import Job
 from taskgraph.loop.program import Program
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.state.executors import leave_executors, watch_executors
-from taskgraph.loop.state.exit_handlers import ExitHandlers
+from taskgraph.loop.state.exit_handlers import ExitHandlers, replace_imported
 from taskgraph.loop.state.first_answers import stop_answering
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.same_start import keep_differing
@@ -143,6 +143,7 @@ def run(
     """
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
+    replace_imported()
     program = Program(function, args)
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
@@ -183,12 +184,14 @@ def _start(job: _LoopJob, program: Program) -> Any:
     exit_handlers = ExitHandlers(program.private, job.step_of)
     exit_handlers.begin()
     program.standard_input.begin()
+    program.libraries.begin()
     try:
         status = job.start()
     finally:
         for task in job.made.values():
             task.close()
         program.late_imports.end()
+        program.libraries.end()
         if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
             program.private.let_run(min(begun))
         generators.put_back(before)

@@ -90,6 +90,8 @@ class TaskState(NamedTuple):
         Number of steps of the loops that have ended, without loops within others.
     modules
         The modules of the program that its function was the first to import.
+    libraries
+        The libraries with variables of the task that were loaded since the job began.
     answers
         What the function has found in files outside of its loops (`FirstAnswers`).
     loggers
@@ -117,6 +119,7 @@ class TaskState(NamedTuple):
     loggers: tuple[str, ...] = ()
     time: int = 0
     is_from_file: bool = False
+    libraries: tuple[str, ...] = ()
 
 
 class LoopTask(Task):
@@ -168,8 +171,8 @@ class LoopTask(Task):
         """Start the function again from the last snapshot."""
         then = self._then
         self._program.private.start_again(self.id)
-        self._context, self._settings = copy_context(), settings.for_new_thread(self._program.private.thread_locals)
-        self.thread = TurnThread(partial(self._context.run, self._run), f"taskgraph-task-{self.id}")
+        self._settings = settings.for_new_thread(self._program.private.thread_locals)
+        self.thread = TurnThread(partial(copy_context().run, self._run), f"taskgraph-task-{self.id}")
         self.thread.is_done = then.has_returned
         self.result = then.result
         self._keeps_result = True
@@ -344,6 +347,7 @@ class LoopTask(Task):
             steps=(self.mailbox.steps + self.waits_for_boundary, self._steps_before_loop),
             earlier_steps=self._earlier_steps,
             modules=tuple(self._program.late_imports.names),
+            libraries=tuple(self._program.libraries.loaded),
             answers=self._answers.to_save(),
             loggers=tuple(self._program.process_wide.new_loggers),
             time=time.time_ns(),
@@ -405,6 +409,7 @@ class LoopTask(Task):
         for stream in (sys.stdout, sys.stderr):  # what was printed so far is not printed again
             with suppress(Exception):
                 stream.flush()
+        self._program.warn_of_threads()
         state = self._program.lost or self._trail.steps.take_at_boundary()
         if isinstance(state, UsageError):
             if not self._has_warned_of_state:
@@ -431,7 +436,7 @@ class LoopTask(Task):
             return False
         try:
             with self._its_variables():
-                self._taken = self._context.copy().run(steps.take_within_step)
+                self._taken = self.thread.call(steps.take_within_step)
         except UsageError:  # `take_state` says why, when the task stops before a step
             return False
         self._register_logs()
@@ -625,6 +630,7 @@ class LoopTask(Task):
         align_arrays(with_zeros=not self.is_in_loop)
 
     def _put_back(self, steps: Steps, mark: Mark) -> None:
+        self._program.libraries.load(self._then.libraries)
         if self._may_have_changed:
             _check_program(steps, mark)
         else:

@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.locks import line_with_lock
+
+T = TypeVar("T")
 
 _LOOK_S = 1.0
 """Time after which a task that runs is examined, in seconds."""
@@ -51,6 +55,7 @@ class TurnThread:
         self._others.acquire()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._error: BaseException | None = None
+        self._call: tuple[Callable[[], Any], Future[Any]] | None = None
         self._is_dropped = False
         self._runs = False
         self._caught = 0
@@ -87,6 +92,13 @@ class TurnThread:
         if error is not None:
             raise error
 
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread during its pause. So it finds what libraries keep for this thread."""
+        result: Future[T] = Future()
+        self._call = function, result
+        self.resume()
+        return result.result()
+
     def pause(self, error: BaseException | None = None) -> None:
         """Pause this thread until the next `resume`. Only the thread itself calls this.
 
@@ -103,6 +115,14 @@ class TurnThread:
         self._error = error
         self._others.release()
         self._mine.acquire()
+        while self._call is not None:
+            (function, result), self._call = self._call, None
+            try:
+                result.set_result(function())
+            except Exception as own:
+                result.set_exception(own)
+            self._others.release()
+            self._mine.acquire()
         self.check()
 
     def check(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
+import types
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,6 +20,24 @@ from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.private import PrivateValues
 
 _REGISTER = atexit.register
+
+
+def register(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Do the same as `atexit.register`."""
+    caller = sys._getframe(1)
+    if not _active or not is_of_program(caller.f_globals.get("__name__")):
+        return _REGISTER(function, *arguments, **keywords)
+    _active[-1].add(function, partial(function, *arguments, **keywords), caller)
+    return function
+
+
+_active: list[ExitHandlers] = []
+
+
+def replace_imported() -> None:
+    """Let modules of the program use `register` after ``from atexit import register``. Call this before a job."""
+    for names in [vars(module) for name, module in list(sys.modules.items()) if is_of_program(name)]:
+        names.update([(name, register) for name, value in names.items() if value is _REGISTER])
 
 
 @dataclass(eq=False)
@@ -65,23 +84,26 @@ class ExitHandlers:
 
     def begin(self) -> None:
         """Begin to notice handlers."""
-        atexit.register = self._register
+        _active.append(self)
+        atexit.register = register
 
     def end(self) -> None:
         """Notice no more handlers."""
+        _active.remove(self)
         atexit.register = _REGISTER
 
-    def _register(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        caller, thread, task = sys._getframe(1), threading.current_thread(), self._private.runs
-        if task is None or not is_of_program(caller.f_globals.get("__name__")):
-            return _REGISTER(function, *arguments, **keywords)
+    def add(self, function: object, call: Callable[[], object], caller: types.FrameType) -> None:
+        """Register a call of a function, given the frame of the program that asks for it."""
+        thread, task = threading.current_thread(), self._private.runs
+        if task is None:
+            _REGISTER(call)
+            return
         place = task, thread.name, self._step_of(task), caller.f_code, caller.f_lineno  # a restart keeps the name
         handlers = self._registered[place]
-        new = _Handler(function, partial(function, *arguments, **keywords), thread, task, self._private)
+        new = _Handler(function, call, thread, task, self._private)
         earlier = next((one for one in handlers if one.is_registered and one.thread is not thread), None)
         if earlier is None:
             handlers.append(new)
             _REGISTER(new)
         else:
             vars(earlier).update(vars(new))  # it keeps its place in the order of the calls
-        return function

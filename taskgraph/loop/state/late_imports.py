@@ -18,6 +18,7 @@ from importlib.util import resolve_name
 from typing import Any, TypeVar
 
 from taskgraph.ids import TaskId
+from taskgraph.loop.state.libraries.values import LibraryValues
 from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import ProcessWide
@@ -36,7 +37,7 @@ class LateImports:
     ----------
     share
         Called with each new module of the program, before anybody uses it.
-    private, process_wide
+    private, process_wide, libraries
         What each task has outside of the function.
 
     Attributes
@@ -48,13 +49,18 @@ class LateImports:
     """
 
     def __init__(
-        self, share: Callable[[types.ModuleType], None], private: PrivateValues, process_wide: ProcessWide
+        self,
+        share: Callable[[types.ModuleType], None],
+        private: PrivateValues,
+        process_wide: ProcessWide,
+        libraries: LibraryValues,
     ) -> None:
         self.after_import: Callable[[], None] = lambda: None
         self.names: list[str] = []
         self._share = share
-        self._private, self._process_wide = private, process_wide
+        self._private, self._process_wide, self._libraries = private, process_wide, libraries
         self._known = set(sys.modules)
+        self._tried: set[str] = set()  # what libraries have looked for in vain, and may do so in each call
         self._effects: dict[str, _Effects] = {}
         self._done: dict[TaskId | None, list[_Effects]] = defaultdict(list)
         self._of_thread = threading.local()
@@ -81,22 +87,23 @@ class LateImports:
 
     def _noticing(self, function: Callable[..., T], named: Callable[..., list[str]]) -> Callable[..., T]:
         def import_(*arguments: Any, **keywords: Any) -> T:
-            if getattr(self._of_thread, "imports", False) or not _is_by_program(*arguments[1:2]):
-                number = len(sys.modules)  # a module imports others, and is not complete yet, or a library imports one
-                found = function(*arguments, **keywords)
-                if len(sys.modules) != number and not getattr(self._of_thread, "imports", False):
-                    self._note(self._private.contents())
-                return found
-            names = named(*arguments, **keywords)
-            is_new = any(map(_may_be_new, names))
-            before = self._private.contents() if is_new else {}
+            if getattr(self._of_thread, "imports", False):  # a module imports others, and is not complete yet
+                return function(*arguments, **keywords)
+            names, number = named(*arguments, **keywords), len(sys.modules)
             self._of_thread.imports = True
+            before = None
             try:
+                if any(_may_be_new(name) and name not in self._tried for name in names):
+                    before = self._private.contents()
                 return function(*arguments, **keywords)
             finally:
-                self._of_thread.imports = False
-                if is_new:
-                    self._note(before)
+                try:
+                    if len(sys.modules) != number:
+                        self._note(self._private.contents() if before is None else before)
+                    elif before is not None and not _is_by_program(*arguments[1:2]):
+                        self._tried.update(names)
+                finally:
+                    self._of_thread.imports = False
                 for name in names if self._effects else ():
                     self._apply(name)
 
@@ -104,14 +111,15 @@ class LateImports:
 
     def _note(self, before: Mapping[str, Any]) -> None:
         """Note the effects of an import."""
-        new = [name for name in sys.modules if name not in self._known]
+        new = [name for name in list(sys.modules) if name not in self._known]
         self._known.update(new)
         self.names += self._process_wide.add_options(new)
         self.after_import()
         own = [name for name in new if is_of_program(name)]
+        effects = self._private.changed_since(before)
+        self._libraries.add_imported(new, effects)
         if not own:
             return
-        effects = self._private.changed_since(before)
         self._done[self._private.runs].append(effects)
         for name in own:
             self.names.append(name)

@@ -26,7 +26,7 @@ def is_of_program(module: str | None) -> bool:
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     if file and not os.path.isabs(file) and "." in module:  # `torch.ops` names a file that does not exist
         return is_of_program(module.rpartition(".")[0])
-    return bool(file) and module[:9] != "taskgraph" and not _is_library(file)
+    return bool(file) and module[:9] != "taskgraph" and not is_library(file)
 
 
 _own_packages: set[str] = set()
@@ -42,7 +42,7 @@ def add_package_of(function: types.FunctionType) -> None:
 
 def is_of_library(value: object) -> bool:
     """Return whether a function belongs to a library. Its closure is not part of the state."""
-    if not isinstance(value, types.FunctionType) or not _is_library(value.__code__.co_filename):
+    if not isinstance(value, types.FunctionType) or not is_library(value.__code__.co_filename):
         return False
     return str(value.__globals__.get("__name__")).partition(".")[0] not in _own_packages
 
@@ -121,7 +121,7 @@ _PACKAGES = ("/site-packages/", "/dist-packages/")
 
 
 @lru_cache(10_000)
-def _is_library(file: str) -> bool:
+def is_library(file: str) -> bool:
     """Tell whether a file was installed. ``pip install --target`` leaves `.dist-info` beside a package."""
     for part in _PACKAGES:
         site, found, name = file.rpartition(part)

@@ -105,6 +105,8 @@ class PrivateValues:
         The task that runs.
     add_new
         Adds the objects that were made since the last call. Called before each look at all objects.
+    of_tasks
+        Returns those of the changed objects that belong to tasks, given whether they are about to be saved.
     """
 
     def __init__(self) -> None:
@@ -121,6 +123,7 @@ class PrivateValues:
         self._versions: dict[TaskId, Callable[[], None]] = {}  # of the tensors, as each task knows them
         self.runs: TaskId | None = None
         self.add_new: Callable[[], None] = lambda: None
+        self.of_tasks: Callable[[list[Start], bool], list[Start]] = lambda changed, is_to_save: changed
         self._began = self._exchanged_s = 0.0
         self._has_warned = False
 
@@ -148,20 +151,28 @@ class PrivateValues:
                 self._starts.append(Start(path, value, type(value), kind, start or kind.content(value)))
                 self._seen.append(_seen(self._starts[-1]) if start is None or self._starts[-1].is_same() else None)
 
+    def leave_to_process(self, paths: Iterable[str]) -> None:
+        """Let all tasks share some objects from now on, as they are."""
+        for path in paths:
+            place = self._places.get(id(self.objects.get(path)))
+            if place is not None:
+                self._places[id(self.objects[path])], self._seen[place] = None, _CONSTANT
+                self._differing = [one for one in self._differing if one.path != path]
+
     def with_id(self, number: int) -> object:
         """Return the object of which each task has its own content, given its id, or None."""
         place = self._places.get(number)
         return None if place is None else self._starts[place].value
 
-    def changed(self) -> list[Start]:
+    def changed(self, *, is_to_save: bool = False) -> list[Start]:
         """Return the objects that no longer contain what they did when the job began."""
         self.add_new()
         found = [self._starts[at] for at in may_have_changed(self._seen)]
-        return [one for one in found if type(one.value) in _PLAIN or not one.is_same()]
+        return self.of_tasks([one for one in found if type(one.value) in _PLAIN or not one.is_same()], is_to_save)
 
     def to_save(self) -> list[Start]:
         """Return those of `changed` that a restarted function would not change again, and the differing ones."""
-        found = [one for one in self.changed() if not one.kind.is_made_again]
+        found = [one for one in self.changed(is_to_save=True) if not one.kind.is_made_again]
         if self.differing:
             known = {one.path for one in found}
             found += [one for one in self._differing if one.path not in known]
@@ -191,6 +202,11 @@ class PrivateValues:
         """Return what an object contained when the job began. None: tasks have no own content of it."""
         start = self._start_of(self.objects[path])
         return start and start.content
+
+    def content_of(self, path: str) -> Any:
+        """Return what an object contains now."""
+        start = self._start_of(self.objects[path])
+        return start and start.kind.content(start.value)
 
     def names_at_start(self, names: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the attributes of a module as they were when the job began."""
@@ -246,7 +262,8 @@ class PrivateValues:
     def repeat(self, path: str, before: Any, after: Any) -> None:
         """Change an object as another task has changed it."""
         start = self._start_of(self.objects[path])
-        assert start is not None
+        if start is None:  # it belongs to the process by now
+            return
         now = start.kind.content(start.value)
         start.kind.fill(start.value, after if is_same(now, before, start.kind.levels) else _merged(now, before, after))
 
@@ -324,7 +341,7 @@ def _seen(start: Start) -> Seen | None:
     if type(value) is np.ndarray and start.content and not value.dtype.hasobject:
         return None if start.content[0] is None else Seen(value, start.content[0])
     items = kind.items(value)
-    return None if items is None else Seen(items)
+    return items if isinstance(items, Seen | None) else Seen(items)
 
 
 def _is_tool(value: object) -> bool:

@@ -13,6 +13,7 @@ import os
 import stat
 import sys
 import tempfile
+import time
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -39,9 +40,12 @@ class _Environment(Kind):
         return dict(value)
 
     def fill(self, value: Any, content: Mapping[str, Any]) -> None:
+        zone = value.get("TZ")
         for name in value.keys() - content.keys():
             del value[name]
         value.update(content)
+        if value.get("TZ") != zone:
+            time.tzset()
 
     def items(self, value: Any) -> object:
         return value._data
@@ -94,6 +98,26 @@ class _Replaced(Kind):
         for name, one in zip(self._names, content, strict=True):
             setattr(value, name, one)
         warnings._filters_mutated()  # type: ignore[attr-defined]
+
+
+class _Filters(Kind):
+    """The filters of warnings. They are saved with the settings, because `catch_warnings` replaces the list."""
+
+    levels = 1
+    is_made_again = True
+
+    def content(self, value: Any) -> Any:
+        return list(value)
+
+    def fill(self, value: Any, content: Any) -> None:
+        value[:] = content
+        warnings._filters_mutated()  # type: ignore[attr-defined]
+
+    def items(self, value: Any) -> object:
+        return value
+
+
+FILTERS = _Filters()
 
 
 class _DefaultType(Kind):
@@ -164,6 +188,7 @@ class ProcessWide:
         private.add([("sys.argv", sys.argv, SEQUENCE), ("sys.path", sys.path, SEQUENCE)])
         private.add([("builtins.print", builtins, _Replaced("print"))])
         private.add([("warnings", warnings, _Replaced("filters", "showwarning", "_showwarnmsg_impl"))])
+        private.add([("warnings.filters", warnings.filters, FILTERS)])
         private.add([("tempfile.tempdir", tempfile, _Replaced("tempdir"))])
         private.add([("logging", logging, _Replaced("_logRecordFactory"))])
         private.add([("logging.disable", logging.Logger.manager, _Disabled())])
@@ -179,7 +204,6 @@ class ProcessWide:
         self.figures = figures.take().copy()
         drawn = {f"figure {number}": one.canvas.figure for number, one in self.figures.items()}
         private.add(reach_private(drawn))
-        private.begin_program()
 
     def _add_loggers(self) -> None:
         """Add the handlers, filters and levels of loggers that were made since the last call."""

@@ -43,6 +43,11 @@ def reach_private(roots: Mapping[str, object], known: Container[object] = ()) ->
     return _WalkPrivate(known=known).over(roots)
 
 
+def reach_data(roots: Mapping[str, object], known: Container[object]) -> Objects:
+    """Do the same for objects of a library, but follow only containers, arrays and generators of random numbers."""
+    return _WalkData(known=known).over(roots)
+
+
 class _WalkOutside(Walk):
     """Follows also the state of an object with ``__setstate__``, and the keys of a dictionary."""
 
@@ -104,6 +109,19 @@ class _WalkPrivate(_WalkOutside):
 
     def _attributes_of(self, value: object) -> dict[str, object]:
         return attributes_of(value)
+
+
+class _WalkData(_WalkPrivate):
+    """From other objects a walk would soon come to the whole library."""
+
+    def _parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
+        return [part for part in self._all_parts_of(value, kind) if type(part[1]).__module__.startswith(_WITH_DATA)]
+
+    def _is_left_out(self, path: str, value: object) -> bool:
+        return callable(value) or isinstance(value, types.ModuleType) or super()._is_left_out(path, value)
+
+
+_WITH_DATA = "builtins", "collections", "itertools", "numpy", "random", "types"
 
 
 def _keys(container: Iterable[object]) -> list[tuple[str, object]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import decimal
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -13,6 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from taskgraph.loop.state.kinds import DECIMALS
+from taskgraph.loop.state.private import PrivateValues
+from taskgraph.loop.state.process_wide import FILTERS
 
 
 def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[], object]]:
@@ -41,20 +44,23 @@ class Settings(NamedTuple):
     decimals: Any
     variables: dict[ContextVar[Any], Any]
     thread_locals: list[tuple[threading.local, dict[str, object]]]
+    filters: list[Any] | None = None
 
 
-def take(is_own: Callable[[object], bool], thread_locals: Iterable[threading.local]) -> Settings | None:
+def take(is_own: Callable[[object], bool], private: PrivateValues) -> Settings | None:
     """Return the settings of this thread, or None if they are those that Python begins with.
 
     Parameters
     ----------
     is_own
         Tells which objects of type `ContextVar` belong to the program.
-    thread_locals
-        The objects of type `threading.local` at module level.
+    private
+        Has the objects of type `threading.local` at module level, and the first filters of warnings.
     """
     variables = {one: value for one, value in copy_context().items() if is_own(one)}
-    found = _take(variables, [(one, dict(vars(one))) for one in thread_locals])
+    found = _take(variables, [(one, dict(vars(one))) for one in private.thread_locals])
+    if warnings.filters != private.at_start("warnings.filters"):
+        return found._replace(filters=list(warnings.filters))
     return None if found == _FIRST else found
 
 
@@ -70,7 +76,9 @@ _FIRST = _take({}, [])
 
 def put_back(settings: Settings | None) -> None:
     """Let this thread have these settings."""
-    (errors, function), printing, numbers, variables, thread_locals = settings or _FIRST
+    (errors, function), printing, numbers, variables, thread_locals, filters = settings or _FIRST
+    if filters is not None:
+        FILTERS.fill(warnings.filters, filters)
     np.seterr(**errors)
     np.seterrcall(function)
     np.set_printoptions(**printing)

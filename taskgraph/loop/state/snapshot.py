@@ -258,7 +258,7 @@ class LoopState:
         deleted = [name for name in self._names if name not in variables]
         results = self._results()
         prints = self._fingerprint(variables)
-        kept_settings = settings.take(lambda one: id(one) in self._all_paths(), self._private.thread_locals)
+        kept_settings = settings.take(lambda one: id(one) in self._all_paths(), self._private)
         self._weak.clear()
         try:
             state = self._dump((contents, types_, variables, deleted, results, prints, outside, names, kept_settings))
@@ -288,8 +288,9 @@ class LoopState:
         """Restore what `_changed_outside` has returned."""
         found = dict(contents)
         for path, (assigned, deleted, tools) in names:
-            made = vars(self._private.objects[path]) if tools else {}
-            all_names = self._private.at_start(path) | assigned | {name: made[name] for name in tools if name in made}
+            made = self._private.content_of(path) if tools else {}
+            first = self._private.at_start(path) or {}
+            all_names = first | assigned | {name: made[name] for name in tools if name in made}
             now = {name: one for name, one in all_names.items() if name not in deleted}
             found[path] = None, now
         self._private.fill(found)

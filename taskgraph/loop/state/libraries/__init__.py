@@ -1,0 +1,1 @@
+"""The state that a program has within libraries, and within its own compiled code."""
