@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.buffers import flat, vector
+from taskgraph.loop.buffers import fill, flat, vector
 
 SIX = np.arange(6.0)
 
@@ -60,6 +60,7 @@ def test_a_buffer_has_a_part_for_each_task(buffer, parts):
         (lambda: flat(3.0, "buf"), "is no buffer: use an array here, or the lower-case method"),
         (lambda: flat([1.0, 2.0, 3.0, 4.0, 5.0], "buf"), "list of 5 items: use an array"),
         (lambda: flat(SIX.reshape(2, 3)[:, 0], "buf"), "is not contiguous: send a copy of it"),
+        (lambda: fill(np.zeros(6), np.arange(6), "task 1"), "sent items of type int64 for a buffer of type float64"),
         (lambda: vector(SIX, 4, "buf"), "cannot be divided evenly among 4 tasks"),
         (lambda: vector([SIX, [1, 2]], 3, "buf"), "has counts for 2 tasks, and there are 3"),
         (lambda: vector([SIX, [3, 3, 3]], 3, "buf"), "has 6 items, and not 3 from item 6 on"),

@@ -162,6 +162,8 @@ def fill(target: NDArray[Any], value: object, whence: str) -> int:
     given = value.reshape(-1, order="A")
     if given.dtype == target.dtype:
         target[: given.size] = given
+    elif {given.dtype.kind, target.dtype.kind} == {"i", "f"} and 1 not in (given.itemsize, target.itemsize):
+        raise UsageError(f"{whence} sent items of type {given.dtype} for a buffer of type {target.dtype}: use one type")
     else:
         target.view(np.uint8)[: value.nbytes] = np.ascontiguousarray(given).view(np.uint8)
     return value.nbytes

@@ -81,7 +81,7 @@ def connection(step):
     return int(stateful.connect())
 
 
-COMPILED = ctypes.CDLL(os.environ["COMPILED"]) if "COMPILED" in os.environ else None
+COMPILED = ctypes.CDLL(os.environ["COMPILED"])
 
 
 def static_variables(step):
@@ -90,6 +90,19 @@ def static_variables(step):
 
 def late_static_variables(step):
     return step and ctypes.CDLL(os.environ["LATE"]).count()
+
+
+def generators_of_c(step):
+    return COMPILED.draw()
+
+
+FORTRAN = ctypes.CDLL(os.environ["FORTRAN"]) if "FORTRAN" in os.environ else None
+if FORTRAN:
+    FORTRAN.seed_()
+
+
+def fortran(step):
+    return FORTRAN.advance_()
 
 
 def allocated(step):

@@ -7,8 +7,9 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -54,18 +55,21 @@ def _is_own(file: str) -> bool:
     return (is_beside_script or not _INSTALLED.search(file)) and not is_library(file)
 
 
-def static_variables(file: str, address: int) -> Iterator[tuple[str, NDArray[np.uint8] | None]]:
-    """Yield the name and the memory of each variable of a shared object that can change. None: it cannot be found."""
-    from elftools.elf.elffile import ELFFile  # few programs need it
-    from elftools.elf.sections import SymbolTableSection
+@contextmanager
+def _opened(file: str) -> Iterator[Any]:
+    from elftools.elf.elffile import ELFFile  # the import takes 50 ms, and few programs need it
 
     with own_work(), open(file, "rb") as stream:
-        elf = ELFFile(stream)
+        yield ELFFile(stream)
+
+
+def static_variables(file: str, address: int) -> Iterator[tuple[str, NDArray[np.uint8] | None]]:
+    """Yield the name and the memory of each variable of a shared object that can change. None: it cannot be found."""
+    with _opened(file) as elf:
         table = elf.get_section_by_name(".symtab")
         if table is None:
             yield "what strip has made nameless", None
             table = elf.get_section_by_name(".dynsym")
-        assert isinstance(table, SymbolTableSection)
         writable = {elf.get_section_index(name) for name in (".data", ".bss", ".ldata", ".lbss")}
         for symbol in table.iter_symbols():
             if not symbol["st_size"] or _OF_TOOLS.search(symbol.name):
@@ -75,6 +79,12 @@ def static_variables(file: str, address: int) -> Iterator[tuple[str, NDArray[np.
             elif symbol["st_shndx"] in writable:
                 memory = (ctypes.c_uint8 * symbol["st_size"]).from_address(address + symbol["st_value"])
                 yield symbol.name, np.frombuffer(memory, np.uint8)
+
+
+def imported_symbols(file: str) -> list[str]:
+    """Return the names of the functions and variables that a shared object needs from others."""
+    with _opened(file) as elf:
+        return [one.name for one in elf.get_section_by_name(".dynsym").iter_symbols() if one["st_shndx"] == "SHN_UNDEF"]
 
 
 def pointed_at(memory: NDArray[np.uint8]) -> set[str]:

@@ -26,7 +26,8 @@ from typing import Any
 import cloudpickle
 import numpy as np
 
-from taskgraph.loop.state.libraries.compiled import own_files, pointed_at, static_variables
+from taskgraph.loop.state.libraries.compiled import imported_symbols, own_files, pointed_at, static_variables
+from taskgraph.loop.state.libraries.runtimes import generators_of
 from taskgraph.loop.state.libraries.search import Found, Search
 from taskgraph.loop.state.libraries.variable import KINDS, Attribute
 from taskgraph.loop.state.origin import is_of_program
@@ -112,6 +113,9 @@ class LibraryValues:
         files = {file: address for file, address in own_files().items() if file not in self._files}
         self._files.update(files)
         for file, address in files.items():
+            for path, generator in generators_of(file, imported_symbols(file)):
+                if path not in self._private.objects:
+                    self._add([Found(path, generator, None)])
             for name, memory in list(static_variables(file, address)):
                 path = f"{name} in {os.path.basename(file)}"
                 if memory is None or memory.nbytes > MOST_COPIED:
