@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import importlib
+import mmap
 import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import mpmath
+import numpy as np
 import pytest
+import shapely
+import sympy
+
+import taskgraph as tg
+from taskgraph.loop.state.libraries.compiled import pointed_at
 
 PROGRAM = Path(__file__).with_name("programs") / "in_libraries.py"
 STEPS = [
     "variables", "containers", "of_thread", "classes", "settings", "returned_objects", "new_attributes", "options",
-    "late_import", "static_variables", "late_static_variables", "generators_of_c",
+    "late_import", "static_variables", "late_static_variables", "generators_of_c", "through_helpers", "flag",
 ]  # fmt: skip
 
-COUNTER = "int count(void) { static int calls; return ++calls; }"
+COUNTER = "int total_error; int count(void) { static int calls; return total_error += ++calls; }"
 OTHERS = """
 #include <stdlib.h>
+int steps;
+int get_steps(void) { return steps; }
 int draw(void) { return rand() ^ lrand48(); }
 int allocate(void) { static int *calls; return ++*(calls = calls ?: calloc(1, sizeof(int))); }
 """
@@ -51,10 +62,10 @@ def env(tmp_path_factory):
     return {name: str(folder / f"{name}.so") for name in ("COMPILED", "LATE")}
 
 
-def in_one_process(env, *arguments):
+def in_one_process(env, *arguments, status=0):
     command = [sys.executable, PROGRAM, *arguments]
     done = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == status, done.stderr
     return done
 
 
@@ -84,7 +95,82 @@ def test_the_variables_and_random_numbers_of_fortran_belong_to_the_task(mpirun, 
     assert done.stdout == 3 * in_one_process(env, "plain", "fortran").stdout, done
 
 
-@pytest.mark.parametrize(("step", "name"), [("connection", "stateful._connection"), ("allocated", "in COMPILED.so")])
-def test_what_cannot_be_copied_is_named_once(env, step, name):
+@pytest.mark.parametrize(
+    ("step", "warning"),
+    [
+        ("connection", "stateful._connection cannot be copied"),
+        ("allocated", "in COMPILED.so points to memory that cannot be copied"),
+        ("generator", "that no restart has restored: stateful._tickets. "),
+    ],
+)
+def test_what_tasks_have_to_share_is_named_once(env, step, warning):
+    env = env | {"TASKGRAPH_REHEARSE": "1"} | ({"ALLOCATES": "1"} if step == "allocated" else {})
     (line,) = in_one_process(env, "2", step).stderr.splitlines()
-    assert name in line and "cannot be copied" in line
+    assert warning in line
+
+
+def test_memory_that_compiled_code_allocates_for_a_task_is_refused(env):
+    done = in_one_process(env | {"TASKGRAPH_REHEARSE": "1"}, "2", "allocated", status=1)
+    assert "in COMPILED.so is a static variable with a pointer" in done.stderr
+
+
+def test_pairs_of_integers_are_no_pointers():
+    memory = mmap.mmap(-1, 1 << 33, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ)  # it has addresses that look alike
+    address = np.frombuffer(memory, np.uint8).ctypes.data
+    assert pointed_at(np.array([address]).view(np.uint8))
+    for first in (0, 1):
+        assert not pointed_at(np.arange(first, 100_000, dtype=np.int32).view(np.uint8))
+
+
+@pytest.fixture
+def stateful(monkeypatch):
+    monkeypatch.syspath_prepend(PROGRAM.with_name("site-packages"))
+    return importlib.import_module("stateful")
+
+
+def test_objects_of_a_library_are_kept_although_pickle_would_change_or_refuse_them(stateful):
+    def program(comm):
+        constant, made = stateful.Constant(), []
+        for step in comm.steps(3):
+            made.append(
+                (stateful.Query(), stateful.Fraction(1, step), stateful.Time(step), stateful.individual([step]))
+            )
+        query, fraction, time, individual = made[1]
+        return query.has_limit(), fraction.under, time.day, list(individual), constant.__getstate__()
+
+    assert tg.run(program, progress="off", rehearse=1) == (False, 1, 1, [1], 3.14)
+
+
+def test_an_expression_of_sympy_keeps_its_form_and_a_geometry_its_precision():
+    def program(comm):
+        made = []
+        for _ in comm.steps(2):
+            made.append((sympy.factor(2 * sympy.Symbol("x") + 2), shapely.set_precision(shapely.box(0, 0, 2, 2), 0.5)))
+        return str(made[0][0]), made[0][0] == made[1][0], shapely.get_precision(made[0][1])
+
+    assert tg.run(program, progress="off", rehearse=1) == ("2*(x + 1)", True, 0.5)
+
+
+def test_each_task_has_its_own_precision_of_mpmath():
+    def program(comm):
+        mpmath.mp.dps, total = 20 + comm.rank, mpmath.matrix([[0]])
+        for _ in comm.steps(3):
+            comm.barrier()
+            total = total + mpmath.pi + mpmath.zeta(3)
+        return comm.gather(str(total[0]))
+
+    with mpmath.workdps(15):
+        assert tg.run(program, tasks=2, progress="off", rehearse=1) == [
+            "13.030948670248162572",
+            "13.0309486702481625716",
+        ]
+
+
+def test_a_masked_array_that_was_received_is_kept():
+    def program(comm):
+        field = np.ma.masked_less(np.arange(1000.0), 999)
+        for _ in comm.steps(3):
+            field = comm.bcast(field + 1)
+        return field.sum()
+
+    assert tg.run(program, tasks=2, progress="off", rehearse=1) == 1002

@@ -150,16 +150,19 @@ def test_what_counts_or_collects_the_steps_of_a_generator_is_refused(program):
 def within_except(comm):
     def numbers():
         try:
-            raise KeyError
+            raise KeyError("handled")
         except KeyError:
-            yield from range(10)
+            yield from range(4)
+            raise
 
     drawn = numbers()
     next(drawn)
     for _ in comm.steps(3):
+        last = next(drawn)
+    with pytest.raises(KeyError, match="handled"):
         next(drawn)
+    return last
 
 
-def test_a_generator_that_handles_an_exception_is_refused():
-    with pytest.raises(tg.UsageError, match="drawn is a generator, which cannot be copied because it has"):
-        tg.run(within_except, progress="off")
+def test_a_generator_may_stop_while_it_handles_an_exception():
+    assert tg.run(within_except, progress="off", rehearse=1) == 3

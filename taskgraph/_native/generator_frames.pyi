@@ -1,7 +1,7 @@
 import types
 from typing import Any
 
-_Frame = tuple[tuple[int, int, int], list[int], list[Any]]
+_Frame = tuple[tuple[int, int, int], list[int], list[Any], BaseException | None]
 
 def function_in(generator: types.GeneratorType[Any, Any, Any]) -> types.FunctionType: ...
 def frame_of(generator: types.GeneratorType[Any, Any, Any]) -> _Frame | None: ...

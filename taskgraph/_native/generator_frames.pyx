@@ -60,12 +60,12 @@ def frame_of(generator):
     Returns
     -------
     tuple or None
-        Position, places without a value, and the values. None: the generator has ended.
+        Position, places without a value, the values, and the exception that it handles. None: the generator has ended.
 
     Raises
     ------
     ValueError
-        The generator runs, or has stopped while it handles an exception.
+        The generator runs.
     """
     cdef PyObject* pointer = <PyObject*>generator
     cdef Frame* frame = frame_in(pointer)
@@ -74,11 +74,9 @@ def frame_of(generator):
         return None
     if state == FRAME_EXECUTING:
         raise ValueError("it runs")
-    if error_in(pointer) != NULL and <object>error_in(pointer) is not None:
-        raise ValueError("it has stopped within `except`")
     position = next_in(frame) - start_of(<PyObject*>generator.gi_code), return_offset_in(frame), state
     missing = [at for at in range(frame.stacktop) if frame.localsplus[at] == NULL]
-    return position, missing, values_in(frame)
+    return position, missing, values_in(frame), None if error_in(pointer) == NULL else <object>error_in(pointer)
 
 
 cdef list values_in(Frame* frame):
@@ -100,7 +98,7 @@ def set_frame(generator, found):
         return
     if state_in(pointer) >= FRAME_EXECUTING:
         raise ValueError("the generator runs or has ended")
-    (offset, return_offset, state), missing, values = found
+    (offset, return_offset, state), missing, values, error = found
     _old = values_in(frame)     # they may end only when the frame is complete
     for at in range(frame.stacktop):
         Py_XDECREF(frame.localsplus[at])
@@ -111,6 +109,7 @@ def set_frame(generator, found):
             frame.localsplus[at] = <PyObject*>values[at]
     frame.stacktop = <int>len(values)
     write_position(pointer, <PyObject*>generator.gi_code, offset, return_offset, state)
+    write_error(pointer, <PyObject*>error)
 
 
 cdef extern from *:
@@ -121,5 +120,7 @@ cdef extern from *:
         return_offset_in(frame) = return_offset;
         state_in(generator) = state;
     }
+    #define write_error(generator, error) Py_XSETREF(error_in(generator), Py_NewRef(error))
     """
+    void write_error(PyObject*, PyObject*)
     void write_position(PyObject*, PyObject*, Py_ssize_t, int, int)

@@ -75,7 +75,7 @@ cdef bint has_ordered_items(object names, tuple items) except -1:
 
 
 cdef bytes fields_of(object value):
-    """Return the fields of an object, whose type may not have attributes."""
+    """Return the fields of an object that has no `__dict__`."""
     cdef object cls = type(value)
     cdef Py_ssize_t size = (<PyTypeObject*><PyObject*>cls).tp_basicsize - sizeof(PyObject)
     return (<char*><PyObject*>value + sizeof(PyObject))[:size]
@@ -100,8 +100,8 @@ cdef class Seen:
     Parameters
     ----------
     value
-        A dictionary, an `OrderedDict`, a list, a set, an array, an `itertools.count`, a class, or an object whose only
-        state is its `__dict__`.
+        A dictionary, a list, a set, an array, an `itertools.count`, a class, or an object whose state is either its
+        `__dict__` or its slots. Somebody else has to keep the values of slots alive.
     copy
         A copy of the array, or None.
     name
@@ -112,6 +112,7 @@ cdef class Seen:
     cdef object cls
     cdef object content
     cdef object name
+    cdef Seen attributes        # of an object of a class derived from `dict`
 
     def __init__(self, value, copy=None, name=None):
         self.value, self.cls, self.name = value, type(value), name
@@ -121,16 +122,18 @@ cdef class Seen:
             self.content = copy
         elif type(value) is list or type(value) is set:
             self.content = tuple(value)
-        elif type(value) is count:
+        elif type(value) is count or not (isinstance(value, dict) or self.cls.__dictoffset__):
             self.content = fields_of(value)
         else:
-            names = value if type(value) is OrderedDict else self.names()
-            self.content = tuple([part for item in names.items() for part in item])
+            items = value.items() if type(value) is OrderedDict else dict.items(self.names())
+            self.content = tuple([part for item in items for part in item])
+            if isinstance(value, dict) and type(value) is not OrderedDict and self.cls.__dictoffset__:
+                self.attributes = Seen(PyObject_GenericGetDict(value, NULL))
 
     cdef dict names(self):
         """Return the dictionary that contains the items."""
-        if type(self.value) is dict:
-            return self.value
+        if isinstance(self.value, dict):
+            return <dict>self.value
         if isinstance(self.value, type):
             return <dict>(<PyTypeObject*><PyObject*>self.value).tp_dict
         return PyObject_GenericGetDict(self.value, NULL)
@@ -150,7 +153,7 @@ cdef class Seen:
             return has_ordered_items(self.value, self.content)
         if type(self.value) is set:
             return has_members(self.value, self.content)
-        return has_items(self.names(), self.content)
+        return has_items(self.names(), self.content) and (self.attributes is None or self.attributes.is_same())
 
 
 def may_have_changed(list seen):

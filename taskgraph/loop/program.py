@@ -67,8 +67,8 @@ class Program:
     restarted
         When this process has begun to restart its tasks, in nanoseconds. Others may already run theirs again a moment
         later. 0: it runs them.
-    has_run
-        Whether a task has run in this process.
+    num_runs
+        How often a task has started the function in this process.
     answers
         What tasks have found outside of their loops, also before their first snapshot.
     lost
@@ -98,7 +98,7 @@ class Program:
         self._bound.apply_defaults()
         self._owner = getattr(function, "__self__", None)
         self.data_outside: dict[str, int] = {}
-        self.began, self.restarted, self.has_run = time.time_ns(), 0, False
+        self.began, self.restarted, self.num_runs = time.time_ns(), 0, 0
         self.answers: dict[TaskId, FirstAnswers] = {}
         self.lost: UsageError | None = None
         self._warned_of: set[str] = set()

@@ -191,7 +191,7 @@ def _start(job: _LoopJob, program: Program) -> Any:
         for task in job.made.values():
             task.close()
         program.late_imports.end()
-        program.libraries.end()
+        program.libraries.end(is_disturbed=program.num_runs > 1)
         if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
             program.private.let_run(min(begun))
         generators.put_back(before)

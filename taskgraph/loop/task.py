@@ -159,7 +159,7 @@ class LoopTask(Task):
         self._has_warned = self._has_warned_of_state = False
         self._may_have_changed = False
         self._then = TaskState(generators.first(config.seed, task_id))
-        if program.has_run:  # a failure has undone all that the task has done
+        if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
         self._places = Places()
         self._start_again()  # here, as the progress display may read `thread` and `count` before `init` runs
@@ -230,7 +230,8 @@ class LoopTask(Task):
                 keep_files(threading.get_ident(), only_reads=True)
         answer_thread(threading.get_ident(), self._answers)
         self._program.answers[self.id] = self._answers
-        self._program.has_run, self._program.restarted = True, 0
+        self._program.num_runs += 1
+        self._program.restarted = 0
         for set_ in self._settings:
             set_()
         align_arrays(with_zeros=True)
@@ -410,6 +411,8 @@ class LoopTask(Task):
             with suppress(Exception):
                 stream.flush()
         self._program.warn_of_threads()
+        if self.steps_before:
+            self._program.libraries.watch()
         state = self._program.lost or self._trail.steps.take_at_boundary()
         if isinstance(state, UsageError):
             if not self._has_warned_of_state:

@@ -32,6 +32,19 @@ def containers(step):
     return stateful.record(step), stateful.plugins(), stateful.draw()
 
 
+def through_helpers(step):
+    return stateful.make("particle")
+
+
+def flag(step):
+    stateful.initialize()
+    return np.random.rand()
+
+
+def generator(step):
+    return stateful.ticket()
+
+
 def of_thread(step):
     return stateful.count_in_thread()
 
@@ -85,6 +98,7 @@ COMPILED = ctypes.CDLL(os.environ["COMPILED"])
 
 
 def static_variables(step):
+    ctypes.c_int.in_dll(COMPILED, "total_error").value += 10
     return COMPILED.count()
 
 
@@ -95,6 +109,9 @@ def late_static_variables(step):
 def generators_of_c(step):
     return COMPILED.draw()
 
+
+if "ALLOCATES" in os.environ:
+    COMPILED.allocate()
 
 FORTRAN = ctypes.CDLL(os.environ["FORTRAN"]) if "FORTRAN" in os.environ else None
 if FORTRAN:
@@ -109,10 +126,15 @@ def allocated(step):
     return COMPILED.allocate()
 
 
+def call(names, step):
+    return [globals()[name](step) for name in names]
+
+
 def program(comm, names):
-    found = []
+    found, steps = [], ctypes.c_int.in_dll(COMPILED, "steps")
     for step in comm.steps(8):
-        found.append([globals()[name](step) for name in names])
+        steps.value += 1
+        found.append([COMPILED.get_steps(), *call(names, step)])
         time.sleep(0.01)
         comm.barrier()
     return comm.gather(found)

@@ -92,6 +92,14 @@ def lasting_attributes(value: object) -> dict[str, object]:
     }
 
 
+def attributes_without_caches(value: object) -> dict[str, object]:
+    """Return the attributes of an object, without caches that a library may leave out of its pickles."""
+    cls, attributes = type(value), attributes_of(value)
+    if cls.__getstate__ is object.__getstate__ or is_of_program(cls.__module__):
+        return attributes
+    return {name: one for name, one in attributes.items() if "cache" not in name}
+
+
 def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping[str, object]) -> None:
     """Give an object these attributes, in this order, without a call of its descriptors or its `__setattr__`."""
     cls, own = type(value), dict_of(value)

@@ -18,6 +18,8 @@ def is_same(one: Any, other: Any, levels: int) -> bool:
         return False
     if type(one) in (bool, int, str, bytes):
         return bool(one == other)
+    if type(one) is float:
+        return bool(one.hex() == other.hex() != "nan")  # -0.0 equals 0.0, and a NaN is known by its identity
     if not levels:
         return False
     if isinstance(one, Table):

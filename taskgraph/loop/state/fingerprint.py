@@ -15,12 +15,12 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms
-from taskgraph.loop.state.attributes import ATOMS, attributes_of, lasting_attributes
+from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
 from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.generators import is_of_process
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import BASE, OBJECT, OPAQUE, REDUCED
-from taskgraph.loop.state.reach import reach
+from taskgraph.loop.state.reach import Walk
 from taskgraph.loop.state.reach_outside import reach_outside
 from taskgraph.loop.state.tables import checksum_of_table, is_of_pandas
 from taskgraph.loop.state.tensors import TENSOR, arrays_of
@@ -56,7 +56,7 @@ def fingerprint(
     """
     atoms = {path: value for path, value in roots.items() if type(value) not in ProxyTypes and isinstance(value, ATOMS)}
     found = {path: checksum(value) for path, value in atoms.items()}
-    walk = reach_outside(roots, leave_out, known=known) if shared else reach(roots, leave_out)
+    walk = reach_outside(roots, leave_out, known=known) if shared else _WalkWithoutCaches(leave_out).over(roots)
     for path, value, kind in walk:
         if path.endswith(BASE) or (not shared and is_whole(value)):
             continue
@@ -70,6 +70,11 @@ def fingerprint(
     return found
 
 
+class _WalkWithoutCaches(Walk):
+    def _attributes_of(self, value: object) -> dict[str, object]:
+        return attributes_without_caches(value)
+
+
 def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
     """Return a checksum of the numbers and the text among the parts of an object, or of its type."""
     if kind is TENSOR:
@@ -78,7 +83,7 @@ def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
         return checksum(kind.content(value))
     inner = value
     if kind is OBJECT:
-        inner = lasting_attributes(value) if shared else attributes_of(value)
+        inner = lasting_attributes(value) if shared else attributes_without_caches(value)
     elif kind is REDUCED:  # its attributes may contain caches
         inner = kind.content(value)
     if plain := checksum_of_atoms(inner):

@@ -45,6 +45,9 @@ class Kind:
     def fill(self, value: Any, content: Any) -> None:
         """Restore a saved state in place."""
 
+    def check(self, path: str, value: Any) -> None:
+        """Raise `Unkeepable` if the content of an object outside of the function means nothing in another process."""
+
     def items(self, value: Any) -> object:
         """Return the object that tells quickly whether the content has changed (`Seen`). None: there is none."""
         return None

@@ -11,6 +11,7 @@ import datetime
 import decimal
 import functools
 import gc
+import inspect
 import io
 import itertools
 import json
@@ -47,6 +48,7 @@ from taskgraph.loop.state.attributes import (
     set_attributes,
     slots_of,
 )
+from taskgraph.loop.state.comparison import is_same
 from taskgraph.loop.state.databases import path_of
 from taskgraph.loop.state.files import (
     CSV_READER,
@@ -78,7 +80,10 @@ IDENTITIES = (
 BASE = "(base)"
 """Ends the path of an array that only its view leads to. Of this array the program sees no more than the view."""
 
-MADE_AGAIN = frozenset({("builtins", "SuperLU"), ("mpi4py.MPI", "Op")})
+MADE_AGAIN = frozenset({
+    ("builtins", "SuperLU"), ("mpi4py.MPI", "Op"), ("cffi.api", "FFI"),
+    ("cffi.api", "_make_ffi_library.<locals>.FFILibrary"),
+})  # fmt: skip
 """Types, by module and name, whose objects never change but cannot be pickled. The restarted function has made an equal
 one."""
 
@@ -152,7 +157,7 @@ class _Sequence(Kind):
 
 
 class _Memory(Kind):
-    """A `bytearray`, an `array.array`, or an array or structure of `ctypes`. Views of it stay valid."""
+    """A `bytearray`, an `array.array`, or a number, array or structure of `ctypes`. Views of it stay valid."""
 
     levels = 1
     has_attributes = False
@@ -233,7 +238,8 @@ class _Dict(Kind):
             set_attributes(value, attributes_of(value), attributes)
 
     def items(self, value: Any) -> object:
-        return value if type(value) in (dict, collections.OrderedDict) else None
+        has_more = isinstance(value, collections.OrderedDict | collections.defaultdict) or slots_of(type(value))
+        return value if type(value) is collections.OrderedDict or not has_more else None
 
     @staticmethod
     def _builtin(value: Any) -> Any:
@@ -544,7 +550,10 @@ class _Object(Kind):
         set_attributes(value, attributes_of(value), content)
 
     def items(self, value: Any) -> object:
-        return value if type(value).__dictoffset__ and not slots_of(type(value)) else None
+        cls = type(value)
+        if slots_of(cls):
+            return None if cls.__dictoffset__ or builtin_type(cls) is not object else value
+        return value if cls.__dictoffset__ else None
 
 
 class _Record(_Object):
@@ -562,10 +571,15 @@ class _Reduced(Kind):
         return value.__reduce_ex__(4)[2]
 
     def fill(self, value: Any, content: Any) -> None:
-        value.__setstate__(content)
+        # A library may not restore all of an object, and may refuse to assign a constant.
+        if not is_same(self.content(value), content, _DEEP):
+            value.__setstate__(content)
 
 
-AS_IT_IS, _BAR = Kind(), _Bar()
+_DEEP = 8
+"""So many levels of containers in a state are compared."""
+
+AS_IT_IS, MEMORY, CALLER, _BAR = Kind(), _Memory(), _Caller(), _Bar()
 LOCK, OPAQUE, METHOD, NAMES, DECIMALS = Kind(), _Opaque(), _Method(), _Names(), _Decimals()
 SEQUENCE, SET, DICT, TUPLE = _Sequence(), _Set(), _Dict(), _Tuple()
 HANDLERS = _Sequence(is_made_again=True)
@@ -586,7 +600,7 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     (types.GeneratorType, SUSPENDED),
     ((types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType), METHOD),
     (functools.partial, _Partial()),
-    ((json.JSONDecoder, type(functools.cmp_to_key(max)), np.vectorize, np.ufunc), _Caller()),
+    ((json.JSONDecoder, type(functools.cmp_to_key(max)), np.vectorize, np.ufunc), CALLER),
     (futures.Future, _Future()),
     ((io.StringIO, io.BytesIO), MEMORY_FILE),
     (type, _Class()),
@@ -598,7 +612,7 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     (np.random.Generator, GENERATOR),
     (np.random.SeedSequence, SEED_SEQUENCE),
     ((list, collections.deque), SEQUENCE),
-    ((bytearray, array.array, ctypes.Array, ctypes.Structure), _Memory()),
+    ((bytearray, array.array, ctypes.Array, ctypes.Structure), MEMORY),
     (memoryview, _MemoryView()),
     (set, SET),
     (dict, DICT),
@@ -636,6 +650,8 @@ def kind_of(value: object) -> Kind | None:
     steps = getattr(type(value), "__next__", None)
     if steps is not None and not isinstance(steps, types.FunctionType):
         return None  # `__setstate__` may not restore the position of an iterator
+    if type(inspect.getattr_static(type(value), "__setstate__", None)).__name__ in _OF_BINDINGS:
+        return None  # it is a constructor of C++, which cannot be called for an object that exists
     if _says_its_state(value):
         copy = value.__reduce_ex__(4)
         state = copy[2] if isinstance(copy, tuple) and len(copy) > 2 else None
@@ -646,6 +662,9 @@ def kind_of(value: object) -> Kind | None:
         return None  # it is made from its arguments, and has no other state
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None
 
+
+_OF_BINDINGS = "instancemethod", "nb_method"
+"""The types of the methods that pybind11 and nanobind make."""
 
 _WITH_LASTING_METHODS = *ATOMS, io.IOBase, type(datetime.datetime_CAPI)
 """The last one is what the functions of a library in C++ belong to."""
@@ -661,11 +680,15 @@ def _kind_of_type(cls: type) -> Kind | None:
     for types_, kind in _KINDS:
         if issubclass(cls, types_):
             return kind
+    if issubclass(cls, ctypes._SimpleCData) and getattr(cls, "_type_", "P") not in "PzZO":  # these are pointers
+        return MEMORY
+    if cls.__name__ == "PjitFunction":  # of `jax.jit`
+        return CALLER
     if is_of_bar(cls.__module__):
         return _BAR if hasattr(cls, "set_postfix") else AS_IT_IS
     if (cls.__module__, cls.__name__) == ("pandas.io.parsers.readers", "TextFileReader"):
         return TABLE_TO_READ
-    if cls is object or (cls.__module__, cls.__name__) in MADE_AGAIN:
+    if cls is object or (cls.__module__, cls.__qualname__) in MADE_AGAIN:
         return AS_IT_IS  # a program compares it by `is`, or only calls it
     own = any(hasattr(cls, name) for name in ("__setstate__", "__next__"))
     is_ordinary = not own and getattr(cls, "__reduce__") is getattr(object, "__reduce__")  # noqa: B009

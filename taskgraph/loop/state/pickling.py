@@ -31,6 +31,7 @@ from taskgraph.loop.state.attributes import array_attributes
 from taskgraph.loop.state.dict_views import reduce_dict_view
 from taskgraph.loop.state.files import reduce_file, reduce_reader
 from taskgraph.loop.state.kinds import reduced
+from taskgraph.loop.state.libraries.objects import reduce_of_library
 from taskgraph.loop.state.liveness import assigned
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.loop.state.packed import Large, Packed, from_parts, is_large
@@ -38,8 +39,12 @@ from taskgraph.loop.state.reach import Unkeepable
 from taskgraph.loop.state.suspended import reduce_generator
 from taskgraph.loop.state.tables import reduce_table
 from taskgraph.loop.state.tensors import Storages, reduce_loader, reduce_tensor
-from taskgraph.loop.state.views import reduce_array, reduce_memoryview, reduce_view
+from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
+
+
+class CannotCopy(pickle.PicklingError):
+    """An object cannot be pickled. The message says what to write instead."""
 
 
 class ArrayContent(NamedTuple):
@@ -134,9 +139,9 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
                 continue
             where = f"{function.__name__} in line {code.co_firstlineno} was made in the loop and"
             if name in assigned(code):
-                raise pickle.PicklingError(f"{where} assigns {name}, a variable around it: make it before the loop")
+                raise CannotCopy(f"{where} assigns {name}, a variable around it: make it before the loop")
             if around[name]:
-                raise pickle.PicklingError(
+                raise CannotCopy(
                     f"{where} reads {name}, which the loop assigns again: give it the value as a default argument, "
                     f"{name}={name}"
                 )
@@ -242,6 +247,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return value.__qualname__  # cloudpickle would make a second class of one in the user's script
         if isinstance(value, type) and issubclass(value, ctypes.Array):
             return operator.mul, (value._type_, value._length_)
+        if made := reduce_of_library(value):
+            return made
         if isinstance(value, type):
             return _with_full_name(value, super().reducer_override(value))
         if type(value).__module__ == "itertools":
@@ -293,7 +300,7 @@ def _refuse_other_class(value: Any) -> None:
         return
     copy = reduced(value)
     if isinstance(copy, tuple) and type(copy[0](*copy[1])) is not cls:
-        raise pickle.PicklingError(
+        raise CannotCopy(
             f"its copies are of another class than this {cls.__name__}. With pint, make the registry at module level, "
             "and give it to pint.set_application_registry"
         )
@@ -314,7 +321,7 @@ def _reduce_subclass(array: Any) -> Any:
     as_numpy: tuple[object, ...] = np.ndarray.__reduce__, np.ma.MaskedArray.__reduce__
     if type(array).__reduce__ not in as_numpy:
         return None
-    plain = np.array(array, subok=False) if array.flags.owndata else array.view(np.ndarray)
+    plain = np.array(array, subok=False) if base_of(array) is None else array.view(np.ndarray)
     return _of_subclass, (type(array), plain, array_attributes(array))
 
 

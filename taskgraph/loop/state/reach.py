@@ -201,7 +201,8 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
     for number in numbers.keys() & seen.keys():
         raise Unkeepable(
             numbers[number],
-            "made with the id() of an object, which changes after a failure: use the object, or give it a number",
+            "made with the id() of an object, which changes after a failure: use the object, or give it a number. If "
+            "a library does this, make its objects within each step",
         )
 
 
@@ -244,6 +245,10 @@ def refuse(path: str, value: object) -> None:
     module = type(value).__module__
     if why := _REFUSED.get(module) or _REFUSED.get(f"{module}.{type(value).__name__}"):
         raise Unkeepable(path, why)
+    if module == "lightgbm.basic" and "train_set" in attributes_of(value):
+        raise Unkeepable(
+            path, "a booster, whose copies cannot be trained on: use lightgbm.train(..., init_model=booster)"
+        )
     if is_file and not (is_standard_stream(value) or is_closed_file(value)):
         raise Unkeepable(path, "an open file: use comm.open to write in several steps, or open it within each step")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):

@@ -44,6 +44,7 @@ from taskgraph.loop.state.outside import Outside
 from taskgraph.loop.state.packed import Packed, is_large
 from taskgraph.loop.state.pickling import (
     ArrayContent,
+    CannotCopy,
     StatePickler,
     StateUnpickler,
     kept_alive,
@@ -273,6 +274,7 @@ class LoopState:
         contents: list[tuple[str, Any]] = []
         names: list[tuple[str, Any]] = []
         for one in self._private.to_save():
+            one.kind.check(one.path, one.value)
             if found := one.names(self._private.differing):
                 names.append((one.path, found))
             else:
@@ -396,7 +398,8 @@ class LoopState:
             except Exception as own:
                 value = variables.get(path, self._found.get(path, (None,))[0])
                 instead = _LIST if hasattr(type(value), "__next__") else _INSTEAD
-                return Unkeepable(path, f"an object that cannot be kept: {own}. {instead}")
+                why = own if isinstance(own, CannotCopy) else f"{str(own).rstrip('.')}. {instead}"
+                return Unkeepable(path, f"an object that cannot be kept: {why}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
     def put_back(self, state: Packed, needs_all: bool) -> None:
@@ -478,7 +481,8 @@ def _made_outside(private: PrivateValues) -> dict[str, object]:
         if names := one.names():
             found.update((one.path + name, value) for name, value in names[0].items())
         elif not figures.is_whole(one.value):
-            found.update((one.path + label, part) for label, part in one.kind.parts(one.value))
+            new = (part for part in one.kind.parts(one.value) if not (part[1] in private or private.is_shared(part[1])))
+            found.update((one.path + label, part) for label, part in new)
     return found
 
 
@@ -496,4 +500,4 @@ def _content(path: str, value: Any, kind: Kind) -> Any:
     try:
         return kind.content(value)
     except Exception as error:
-        raise Unkeepable(path, f"an object that cannot be kept now: {error}") from error
+        raise Unkeepable(path, f"an object that cannot be kept now: {error}. {_INSTEAD}") from error

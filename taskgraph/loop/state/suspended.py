@@ -13,8 +13,8 @@ from typing import Any, TypeAlias
 from taskgraph._native.generator_frames import frame_of, function_in, set_frame
 from taskgraph.loop.state.kind import Kind, Parts
 
-Frame = tuple[tuple[int, int, int], list[int], list[Any]]
-"""The position of a generator, the places without a value, and the values."""
+Frame = tuple[tuple[int, int, int], list[int], list[Any], BaseException | None]
+"""The position of a generator, the places without a value, the values, and the exception that it handles."""
 
 Suspended: TypeAlias = "types.GeneratorType[Any, Any, Any]"
 
@@ -33,7 +33,7 @@ def parts_of(generator: Suspended) -> Iterable[tuple[str, object]]:
     frame = frame_of(generator)
     if frame is None:
         return
-    (position, *_), missing, values = frame
+    (position, *_), missing, values, _ = frame
     yield " position", position
     code = generator.gi_code
     cells = [name for name in code.co_cellvars if name not in code.co_varnames]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copyreg
 import enum
 import pickle
+import types
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -65,14 +66,24 @@ def _has_to_be_whole(value: object) -> bool:
         return True  # an optimizer of PyTorch leaves its hooks out of pickles
     if hasattr(cls, "__getattr__") and _is_copied_by_default(cls):
         return True  # pickle would call it for slots without a value, and that may change the object
+    if _needs_arguments(cls):
+        return True
     is_ordinary = is_of_program(cls.__module__) and builtin_type(cls) in _KINDS
     if not is_ordinary or issubclass(cls, enum.Enum) or is_of_pandas(cls):
         return False
     return (builtin_type(cls) is not object or defines(cls, _METHODS)) and not _is_variable(value)
 
 
-def _is_copied_by_default(cls: type) -> bool:
-    is_plain = all(getattr(cls, name, None) is getattr(object, name, None) for name in _COPYING)
+def _needs_arguments(cls: type) -> bool:
+    """Return whether pickle would call a `__new__` without the arguments that it needs."""
+    new: object = cls.__new__
+    if not isinstance(new, types.FunctionType) or not _is_copied_by_default(cls, but="__new__"):
+        return False
+    return new.__code__.co_argcount - len(new.__defaults__ or ()) > 1
+
+
+def _is_copied_by_default(cls: type, but: str = "") -> bool:
+    is_plain = all(getattr(cls, name, None) is getattr(object, name, None) for name in _COPYING if name != but)
     return is_plain and builtin_type(cls) is object
 
 

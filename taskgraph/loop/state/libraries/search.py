@@ -35,17 +35,19 @@ MOST_FUNCTIONS = 300
 
 _OF_PROCESS = frozenset({
     "taskgraph", "mpi4py", "numpy", "pandas", "matplotlib", "mpl_toolkits", "numba", "llvmlite", "sklearn", "joblib",
-    "threadpoolctl", "h5py", "tqdm", "rich", "pytest", "_pytest", "hypothesis", "cloudpickle", "psutil", "fsspec",
-    "asyncio", "atexit", "concurrent", "importlib", "logging", "multiprocessing", "os", "random", "threading",
-    "warnings",
+    "threadpoolctl", "h5py", "cffi", "tqdm", "rich", "pytest", "_pytest", "hypothesis", "cloudpickle", "psutil",
+    "fsspec", "asyncio", "atexit", "concurrent", "importlib", "logging", "multiprocessing", "os", "random",
+    "threading", "warnings",
 })  # fmt: skip
 """Libraries whose functions are not read. Other modules keep their options, and the rest belongs to the process."""
 
 _WITH_SETTERS = frozenset({*sys.stdlib_module_names, "scipy", "torch"}) - _OF_PROCESS
-_SETTER = re.compile("set(?!_default_|_rng)|register_module|add_type")
+_SETTER = re.compile("set(?!_default_(dtype|device|tensor)|_rng)|register_module|add_type")
 """Of these libraries only functions with such names are read, and what they call in their own module."""
 
-_NO_STATE = re.compile(r"cach|memo(?!ry)|warn|(^|_)(r?lock|pid)$|^__\w+__$|^_abc_", re.IGNORECASE)
+NO_STATE = re.compile(
+    r"cach|memo(?!ry)|warn|(^|_)r?lock$|^_?pid$|^__\w+__$|^_abc_|^_assumptions|^_m?hash$|^_lowerings$", re.IGNORECASE
+)
 """Names under which libraries keep what does not matter to a result."""
 
 _KEPT_ELSEWHERE = frozenset({
@@ -61,8 +63,13 @@ _CHANGED_BY_USE = (
 )  # fmt: skip
 _CALLED_BY_PYTHON = frozenset(
     f"__{name}__"
-    for name in "new init post_init call next iter enter exit getitem setitem setattr missing add iadd mul".split()  # noqa: SIM905
-)
+    for name in (
+        "new", "init", "post_init", "call", "next", "iter", "enter", "exit", "getitem", "setitem", "setattr", "missing",
+        "add", "iadd", "sub", "mul", "truediv", "pow", "matmul", "neg",
+    )
+)  # fmt: skip
+_FEW = 32
+"""A container with so many items is no table of constants. A function may change it through another one."""
 _IMMUTABLE = 1 << 8
 """The flag of a compiled class to which nobody can assign."""
 
@@ -95,9 +102,15 @@ class Search:
     ----------
     known
         The objects of which each task has its own content already.
+
+    Attributes
+    ----------
+    seeds
+        The compiled functions that the program may call to seed a generator, whose state cannot be found.
     """
 
     def __init__(self, known: Container[object]) -> None:
+        self.seeds: set[str] = set()
         self._known = known
         self._program = use_of((lambda: None).__code__)  # all its functions together
         self._importers: list[Use] = []
@@ -137,6 +150,16 @@ class Search:
                 self._visit(name, sys.modules.get(name), _Reader(use, None))
         return self._finish()
 
+    @property
+    def packages(self) -> set[str]:
+        """The libraries that the program calls, without those that belong to the process."""
+        return set(filter(_is_read_whole, self._read))
+
+    def has_found(self, owner: object, name: str) -> bool:
+        """Return whether the search has found an attribute."""
+        is_any = ("any", id(owner)) in self._seen and name[:1] != "_"
+        return is_any or (id(owner), name) in self._attributes or (id(owner), name) in self._seen
+
     def _finish(self) -> list[Found]:
         while self._todo:
             self._read_function(*self._todo.popleft())
@@ -152,7 +175,7 @@ class Search:
         """Yield the global variables that a function uses, and the modules that it imports."""
         module = str(names.get("__name__"))
         for name in sorted(use.names & names.keys()):
-            if is_of_program(module) or not _NO_STATE.search(name):
+            if is_of_program(module) or not NO_STATE.search(name):
                 yield f"{module}.{name}", self._first_value(sys.modules.get(module), name, names[name])
         for name in sorted(use.imports):
             relative = f"{names.get('__package__')}.{name}".rstrip(".")
@@ -166,16 +189,18 @@ class Search:
     def _read_function(self, function: types.FunctionType, path: str, owner: object) -> None:
         """Visit what a function of a library uses, given the object of a method with its path."""
         module = str(function.__globals__.get("__name__"))
-        self._read[_package(module)] += 1
-        if self._read[_package(module)] > MOST_FUNCTIONS or module not in sys.modules:
+        self._read[package_of(module)] += 1
+        if self._read[package_of(module)] > MOST_FUNCTIONS or module not in sys.modules:
             return
         reader = _Reader(use_of(function.__code__), module)
+        if "globals" in reader.use.names and reader.use.changes_items:
+            self._add_any(module, sys.modules[module], reader)
         for name in sorted(reader.use.assigned_globals):
             self._add_attribute(module, sys.modules[module], name, reader)
         own, roots = f"{module}.{function.__qualname__}", list(self._roots(reader.use, function.__globals__))
         roots += ((f"{own} default {at}", one) for at, one in enumerate(function.__defaults__ or ()))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            if cell != types.CellType() and not _NO_STATE.search(name):
+            if cell != types.CellType() and not NO_STATE.search(name):
                 roots.append((f"{own} closure {name}", cell.cell_contents))
                 if type(cell.cell_contents) in (int, float, bool, type(None)):
                     self._add(f"{own} closure {name}", cell, reader)
@@ -196,9 +221,12 @@ class Search:
             self._add_option(f"the option of {name}", make, None)
         elif issubclass(cls, _CHANGED_BY_USE):
             self._add(path, value, reader)
-        elif issubclass(cls, _CONTAINERS) or (_package(cls.__module__) in ("numpy", "torch") and is_data(value)):
-            if reader.module is None or reader.use.changes_items:
+        elif issubclass(cls, _CONTAINERS) or (package_of(cls.__module__) in ("numpy", "torch") and is_data(value)):
+            is_small = cls in (dict, list) and len(value) <= _FEW
+            if reader.module is None or reader.use.changes_items or is_small:
                 self._add(path, value, reader)
+            for one in (value.values() if cls is dict else value) if is_small else ():
+                self._call(one, path, None, reader)
         elif cls is ContextVar and "set" in reader.use.names and not is_of_program(path.rpartition(".")[0]):
             self._add_option(path, partial(_of_context, value), reader.module)
         else:
@@ -209,7 +237,7 @@ class Search:
         """Read a function later, or those behind a method or a property."""
         cls = type(value)
         if cls is types.FunctionType:
-            if _is_read(value, owner, reader) and self._is_new(("call", id(value), id(owner)), (value, owner)):
+            if _is_read(value, reader) and self._is_new(("call", id(value), id(owner)), (value, owner)):
                 self._todo.append((value, path, owner))
         elif cls is types.MethodType:
             self._call(value.__func__, f"{path}.__self__", value.__self__, reader)
@@ -222,7 +250,7 @@ class Search:
     def _visit_attributes(self, path: str, owner: Any, reader: _Reader) -> None:
         """Look at those attributes of a module, a class or an object whose names some code uses."""
         is_module, is_class = issubclass(type(owner), types.ModuleType), issubclass(type(owner), type)
-        package = _package(path if is_module or is_class else type(owner).__module__)
+        package = package_of(path if is_module or is_class else type(owner).__module__)
         is_closed = package in _OF_PROCESS or package in _WITH_SETTERS
         if package == "taskgraph" or (is_closed and (is_module or is_class) and not _is_within(reader, package)):
             for name in sorted(reader.use.names & vars(owner).keys()) if is_module else ():
@@ -241,9 +269,15 @@ class Search:
                 value = self._first_value(holder, name, attributes[name])
                 if issubclass(type(holder), type) and hasattr(type(value), "__get__"):
                     self._call(value, path, owner, reader)
-                elif name in reader.use.names and name[:2] != "__" and not (reader.module and _NO_STATE.search(name)):
+                elif name in reader.use.names and name[:2] != "__" and not (reader.module and NO_STATE.search(name)):
                     self._visit(f"{path if holder is owner else _path_of(holder)}.{name}", value, reader)
                 if is_module and not is_closed and not isinstance(value, types.FunctionType):
+                    if (
+                        "seed" in name.lower()
+                        and isinstance(value, types.BuiltinFunctionType)
+                        and _is_of(value, package)
+                    ):
+                        self.seeds.add(f"{path}.{name}")
                     self._add_option(f"the option of {path}.{name}", partial(guessed, owner, name), None)
 
     def _add_assigned(self, path: str, owner: Any, reader: _Reader) -> None:
@@ -258,19 +292,24 @@ class Search:
             field = next((vars(one)[name] for one in cls.__mro__ if name in vars(one)), None)
             exists = any(name in attributes for _, attributes in _namespaces(owner))
             if hasattr(type(field), "__set__") and not is_class:
-                if type(field) is not property and _package(cls.__module__) not in ("builtins", "mpi4py"):
+                is_read = type(field) is property and (reader.module is not None or _is_read_whole(cls.__module__))
+                if not is_read and package_of(cls.__module__) not in ("builtins", "mpi4py"):
                     make = partial(Option, partial(getattr, owner, name), partial(setattr, owner, name))
                     self._add_option(f"{path}.{name}", make, reader.module)
+                    self._is_new((id(owner), name), owner)
             elif (may_be_new or exists) and _own_attributes(owner) is not None:
                 self._add_attribute(path, owner, name, reader)
         if use.assigns_by_text and reader.module is None and (is_module or is_class):
-            if self._is_new(("any", id(owner))):
-                self._found.append(Found(f"{path}.", AnyAttributes(owner), None))
+            self._add_any(path, owner, reader)
         elif use.assigns_by_text and not is_shared and _is_read_whole(cls.__module__):
             self._add(path, owner, reader)
 
+    def _add_any(self, path: str, owner: object, reader: _Reader) -> None:
+        if self._is_new(("any", id(owner))):
+            self._found.append(Found(f"{path}.", AnyAttributes(owner), reader.module))
+
     def _add_attribute(self, path: str, owner: object, name: str, reader: _Reader) -> None:
-        is_left_out = f"{path}.{name}" in _KEPT_ELSEWHERE or (reader.module and _NO_STATE.search(name))
+        is_left_out = f"{path}.{name}" in _KEPT_ELSEWHERE or (reader.module and NO_STATE.search(name))
         if (id(owner), name) not in self._attributes and not is_left_out:
             self._attributes[id(owner), name] = Attribute(owner, name)
             self._found.append(Found(f"{path}.{name}", self._attributes[id(owner), name], reader.module))
@@ -296,25 +335,31 @@ _WRAPPERS: dict[type, Iterable[str]] = {
 _METHODS = types.MethodType, types.BuiltinMethodType, types.MethodWrapperType
 
 
-def _package(module: object) -> str:
+def package_of(module: object) -> str:
+    """Return the first part of the name of a module."""
     return str(module).partition(".")[0]
 
 
 def _is_read_whole(module: str) -> bool:
-    return not (_package(module) in _OF_PROCESS or _package(module) in _WITH_SETTERS or is_of_program(module))
+    return not (package_of(module) in _OF_PROCESS or package_of(module) in _WITH_SETTERS or is_of_program(module))
+
+
+def _is_of(function: Any, package: str) -> bool:
+    """Return whether a compiled function belongs to a library, and is no method of an object."""
+    return _is_read_whole(package) and isinstance(function.__self__, types.ModuleType | None)
 
 
 def _is_within(reader: _Reader, package: str) -> bool:
     """Return whether code belongs to the program, or to a package."""
-    return reader.module is None or _package(reader.module) == package
+    return reader.module is None or package_of(reader.module) == package
 
 
-def _is_read(function: types.FunctionType, owner: object, caller: _Reader) -> bool:
+def _is_read(function: types.FunctionType, caller: _Reader) -> bool:
     """Return whether the search goes on in a function. That of a decorator counts as the one that it wraps."""
     module = function.__module__
-    if _package(module) not in _WITH_SETTERS:
+    if package_of(module) not in _WITH_SETTERS:
         return _is_read_whole(module)
-    is_setter = caller.module is None and not isinstance(owner, type) and _SETTER.match(function.__name__)
+    is_setter = caller.module is None and _SETTER.match(function.__name__)
     return caller.module == module or bool(is_setter)
 
 

@@ -4,7 +4,7 @@ Some turn out to belong to the process, and are left to it from then on:
 
 Rule 1: what an import changes, such as a table of formats. Python imports a module once for all tasks.
 Rule 2: what cannot be copied, such as a connection, and the flags of its module. The user gets a warning.
-Rule 3: all variables of compiled code, once it has assigned a pointer. The user gets a warning.
+Rule 3: a static variable that points to memory which was allocated before the job. The user gets a warning.
 """
 
 from __future__ import annotations
@@ -15,20 +15,28 @@ import io
 import logging
 import os
 import re
+import sys
 import threading
 import types
 import warnings
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import cloudpickle
 import numpy as np
+from numpy.typing import NDArray
 
-from taskgraph.loop.state.libraries.compiled import imported_symbols, own_files, pointed_at, static_variables
+from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph.loop.state.attributes import is_found_by_name
+from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.kinds import AS_IT_IS
+from taskgraph.loop.state.libraries.compiled import GUARD, STATIC, own_files, pointed_at, symbols_of
+from taskgraph.loop.state.libraries.objects import note_constants
 from taskgraph.loop.state.libraries.runtimes import generators_of
 from taskgraph.loop.state.libraries.search import Found, Search
+from taskgraph.loop.state.libraries.unkept import Unkept
 from taskgraph.loop.state.libraries.variable import KINDS, Attribute
 from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.private import MOST_COPIED, PrivateValues, Start
@@ -38,8 +46,6 @@ log = logging.getLogger(__name__)
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
 """The names of flags by which a library sets up its process once."""
-
-_LOAD: Any = ctypes.CDLL.__init__
 
 
 class LibraryValues:
@@ -55,10 +61,15 @@ class LibraryValues:
         self.loaded: list[str] = []
         self._private = private
         self._search = Search(private)
-        self._homes: dict[str, str] = {}  # the module or file of each path, unless the program itself assigns it
+        self._homes: dict[str, str] = {}  # the module of each path, unless the program itself assigns it
         self._files: set[str] = set()
         self._examined: set[str] = set()
+        self._loaders: dict[tuple[type, str], Any] = {}
+        self._handles: set[int | None] = set()
+        self._guarded: list[tuple[NDArray[np.uint8], NDArray[np.uint8]]] = []
+        self._unkept: Unkept | None = None
         self._add_compiled()  # it is no part of the program yet, because its pointers differ between the processes
+        note_constants()
         private.begin_program()
         private.of_tasks = self._of_tasks
 
@@ -69,6 +80,8 @@ class LibraryValues:
     def add_imported(self, modules: Iterable[str], changed: Iterable[str]) -> None:
         """Add what the program may change of new modules, given the paths of what their import has changed."""
         self._private.leave_to_process(path for path in changed if path in self._homes)
+        note_constants()
+        self.begin()
         for name in sorted(modules):
             if found := self._search.from_import(name):
                 self.loaded.append(name)
@@ -83,51 +96,89 @@ class LibraryValues:
                     ctypes.CDLL(name) if os.path.isabs(name) else importlib.import_module(name)
 
     def begin(self) -> None:
-        """Begin to notice what `ctypes` loads."""
-        handles: set[int] = set()
+        """Begin to notice what `ctypes` and cffi load."""
+        cffi: Any = sys.modules.get("cffi")
+        for cls, name in [(ctypes.CDLL, "__init__"), (getattr(cffi, "FFI", None), "dlopen")]:
+            if cls is not None and (cls, name) not in self._loaders:
+                self._loaders[cls, name] = getattr(cls, name)
+                setattr(cls, name, self._noticing(getattr(cls, name)))
 
-        def load(library: ctypes.CDLL, *arguments: Any, **keywords: Any) -> None:
-            _LOAD(library, *arguments, **keywords)
-            if library._handle not in handles:
-                handles.add(library._handle)
+    def _noticing(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        def load(loader: object, *arguments: Any, **keywords: Any) -> Any:
+            found = function(loader, *arguments, **keywords)
+            if (handle := getattr(loader, "_handle", None)) is None or handle not in self._handles:
+                self._handles.add(handle)
                 self.loaded += self._add_compiled()
+            return found
 
-        ctypes.CDLL.__init__ = load  # type: ignore[method-assign, assignment]
+        return load
 
-    def end(self) -> None:
-        """Notice it no longer."""
-        ctypes.CDLL.__init__ = _LOAD  # type: ignore[method-assign]
+    def watch(self) -> None:
+        """Note what the libraries of the program contain, unless that was done. Call this after the first step."""
+        self._unkept = self._unkept or Unkept(self._search.packages, self._private, self._search.has_found)
+
+    def end(self, *, is_disturbed: bool) -> None:
+        """Give the process back to the script, given whether tasks have shared it or were restarted."""
+        for (cls, name), function in self._loaders.items():
+            setattr(cls, name, function)
+        for guard, variable in self._guarded:
+            if pointed_at(variable):  # each task has registered the destructor, and it would free the memory as often
+                guard[:] = variable[:] = 0
+        if is_disturbed and self._unkept and (changed := list(self._unkept.changed())):
+            log.warning(
+                "the program has changed variables within libraries that its tasks have shared, and that no restart "
+                "has restored: %s. That does no harm if they are caches. Otherwise the result may be wrong",
+                ", ".join(changed[:5]) + (f" and {len(changed) - 5} more" if changed[5:] else ""),
+            )
 
     def _add(self, variables: Iterable[Found]) -> None:
-        for path, value, home in variables:
-            while path in self._private.objects:  # two functions or classes have the same name
-                path += "'"
-            kind = KINDS.get(type(value))
+        added: list[tuple[str, object, Kind]] = []
+        for name, value, home in variables:
+            path, kind = self._unused(name), KINDS.get(type(value))
             objects = [(path, value, kind)] if kind else list(reach_data({path: value}, self._private))
             self._private.add(objects)
+            added += objects
             if home is not None:
                 self._homes.update((one, home) for one, *_ in objects)
+        self._private.add(_others_within(added))
+        for name in sorted(self._search.seeds - self._examined):
+            self._examined.add(name)
+            _warn(f"the generator of {name}", "cannot be copied")
 
     def _add_compiled(self) -> list[str]:
         """Add the variables of shared objects that are new. Return these files."""
         files = {file: address for file, address in own_files().items() if file not in self._files}
         self._files.update(files)
         for file, address in files.items():
-            for path, generator in generators_of(file, imported_symbols(file)):
-                if path not in self._private.objects:
-                    self._add([Found(path, generator, None)])
-            for name, memory in list(static_variables(file, address)):
-                path = f"{name} in {os.path.basename(file)}"
-                if memory is None or memory.nbytes > MOST_COPIED:
-                    _warn(path, "cannot be copied")
-                    continue
-                targets = pointed_at(memory)
-                if any("python" in os.path.basename(one) and one != file for one in targets):
-                    continue  # it describes a type or a module to Python
-                if targets == {""}:
-                    _warn(path, "points to memory that cannot be copied")
-                self._add([Found(path, memory, file)])
+            symbols = symbols_of(file, address)
+            generators = generators_of(file, symbols.imported)
+            self._add(Found(path, one, None) for path, one in generators if path not in self._private.objects)
+            self._add_static(os.path.basename(file), symbols.variables)
         return list(files)
+
+    def _add_static(self, file: str, variables: Iterable[tuple[str, NDArray[np.uint8] | None]]) -> None:
+        added = {}
+        for name, memory in variables:
+            path = self._unused(f"{name} in {file}")
+            if memory is None or memory.nbytes > MOST_COPIED:
+                _warn(path, "cannot be copied")
+                continue
+            targets = pointed_at(memory)
+            if any(os.path.basename(one).startswith(("python", "libpython")) for one in targets):
+                continue  # it describes a type or a module to Python
+            if "" in targets and file not in map(os.path.basename, targets):
+                _warn(path, "points to memory that cannot be copied")
+            else:
+                self._private.add([(path, memory, STATIC)])
+                added[name] = memory
+        guards = ((one, added.get("_Z" + name.removeprefix(GUARD))) for name, one in added.items())
+        self._guarded += [(guard, one) for guard, one in guards if one is not None and not guard.any()]
+
+    def _unused(self, path: str) -> str:
+        """Return a path that no other object has. Two functions or classes may have the same name."""
+        while path in self._private.objects:
+            path += "'"
+        return path
 
     def _of_tasks(self, changed: list[Start], is_to_save: bool) -> list[Start]:
         """Return those of the changed objects that belong to the task that runs."""
@@ -138,24 +189,22 @@ class LibraryValues:
             if (is_to_save or one.path not in self._examined) and one.value in self._private:
                 self._examined.add(one.path)
                 self._examine(one, [other for other in own if self._homes[other.path] == self._homes[one.path]])
-        # If nothing else has changed with such a flag, the library has set up something that Python does not see.
-        with_data = {self._homes[one.path] for one in own if one.value in self._private and not _is_flag(one)}
-        return [
-            one
-            for one in changed
-            if one.path not in self._homes or (one.value in self._private and self._homes[one.path] in with_data)
-        ]
+        return [one for one in changed if one.value in self._private]
 
     def _examine(self, one: Start, neighbors: list[Start]) -> None:
-        """Apply rules 2 and 3 to an object that has changed, given all changed ones of its module or file."""
-        home = self._homes[one.path]
-        if home not in self._files:
-            if not _can_be_copied(one.kind.content(one.value), self._private):
-                _warn(one.path, "cannot be copied")
-                self._private.leave_to_process(other.path for other in neighbors if other is one or _is_flag(other))
-        elif pointed_at(one.value):
-            _warn(f"the state of {os.path.basename(home)}", f"cannot be copied, because {one.path} contains a pointer")
-            self._private.leave_to_process(path for path, other in self._homes.items() if other == home)
+        """Apply rule 2 to an object that has changed, given all changed ones of its module."""
+        if not _can_be_copied(one.kind.content(one.value), self._private):
+            _warn(one.path, "cannot be copied")
+            self._private.leave_to_process(other.path for other in neighbors if other is one or _is_flag(other))
+
+
+def _others_within(objects: Iterable[tuple[str, object, Kind]]) -> Iterator[tuple[str, object, Kind]]:
+    """Yield the objects of libraries that some containers have at the start. A restart shall not copy them."""
+    for path, value, kind in objects:
+        for label, part in kind.parts(value):
+            module = part.__module__ if isinstance(part, type | types.FunctionType) else type(part).__module__
+            if not (checksum_of_atoms((part,)) or is_found_by_name(part) or is_of_program(str(module))):
+                yield path + label, part, AS_IT_IS
 
 
 def _is_flag(start: Start) -> bool:

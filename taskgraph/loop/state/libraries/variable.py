@@ -46,7 +46,7 @@ class Attribute:
 
     def seen(self) -> Seen | None:
         """Return what tells quickly whether the variable has changed."""
-        return None if isinstance(self._owner, threading.local) else Seen(self._owner, name=self._name)
+        return None if isinstance(self._owner, threading.local | dict) else Seen(self._owner, name=self._name)
 
 
 class Option:
