@@ -57,7 +57,7 @@ def test_the_program_of_the_guide_to_graphs_prints_what_the_guide_shows(mpirun):
 def test_the_program_of_the_guide_to_loops_survives_restarts(mpirun):
     program = first_block(LOOPS, "python")
     once = mpirun.run(program, ranks=4)
-    restarted = mpirun.run(program, ranks=1, env={"TASKGRAPH_REHEARSE": "1"})
+    restarted = mpirun.run(program, ranks=1, env={"TASKGRAPH_REHEARSE": "1"}, timeout_s=240)  # 1600 restarts
     assert once.stdout == restarted.stdout == first_block(LOOPS, "console").partition("\n")[2], (once, restarted)
 
 

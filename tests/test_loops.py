@@ -405,7 +405,7 @@ def polls(comm):
             comm.recv(source=1, tag=5)
         elif comm.rank == 1:
             comm.send(step, 0, tag=5)
-        comm.Isend(np.full(3, comm.rank + step), other)
+        comm.Isend(np.full(3, float(comm.rank + step)), other)
         while not request.Test():
             pass
     return mine

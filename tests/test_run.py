@@ -32,9 +32,10 @@ def resumed(stderr: str) -> list[int]:
 
 
 def test_a_job_whose_launcher_is_killed_goes_on_from_shared_memory_to_the_same_result():
-    with supervised([TASKS, EPOCHS, 20]) as job:
+    with supervised([TASKS, EPOCHS, 100]) as job:  # on a busy machine a kill may come many epochs late
         job.wait_for_line("epoch 20$")
         first = kill_launcher(job)
+        job.wait_for_line("relaunch 1 goes on")
         job.wait_for_line("epoch 40$")
         kill_launcher(job, first)
         done = job.finish(LIMIT_S)

@@ -200,7 +200,7 @@ class PrivateValues:
 
     def at_start(self, path: str) -> Any:
         """Return what an object contained when the job began. None: tasks have no own content of it."""
-        start = self._start_of(self.objects[path])
+        start = self._start_of(self.objects.get(path))
         return start and start.content
 
     def content_of(self, path: str) -> Any:
