@@ -99,8 +99,8 @@ def test_the_variables_and_random_numbers_of_fortran_belong_to_the_task(mpirun, 
     ("step", "warning"),
     [
         ("connection", "stateful._connection cannot be copied"),
-        ("allocated", "in COMPILED.so points to memory that cannot be copied"),
-        ("generator", "that no restart has restored: stateful._tickets. "),
+        ("allocated", "in COMPILED.so cannot be copied"),
+        ("generator", "within libraries: stateful._tickets. "),
     ],
 )
 def test_what_tasks_have_to_share_is_named_once(env, step, warning):

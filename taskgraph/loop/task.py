@@ -348,7 +348,7 @@ class LoopTask(Task):
             steps=(self.mailbox.steps + self.waits_for_boundary, self._steps_before_loop),
             earlier_steps=self._earlier_steps,
             modules=tuple(self._program.late_imports.names),
-            libraries=tuple(self._program.libraries.loaded),
+            libraries=self._program.libraries.loaded,
             answers=self._answers.to_save(),
             loggers=tuple(self._program.process_wide.new_loggers),
             time=time.time_ns(),

@@ -151,6 +151,12 @@ class PrivateValues:
                 self._starts.append(Start(path, value, type(value), kind, start or kind.content(value)))
                 self._seen.append(_seen(self._starts[-1]) if start is None or self._starts[-1].is_same() else None)
 
+    def unused(self, path: str) -> str:
+        """Return a path that no object has yet. Two functions or classes may have the same name."""
+        while path in self.objects:
+            path += "'"
+        return path
+
     def leave_to_process(self, paths: Iterable[str]) -> None:
         """Let all tasks share some objects from now on, as they are."""
         for path in paths:

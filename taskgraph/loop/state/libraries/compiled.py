@@ -17,10 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import LOWEST_ADDRESS
 from taskgraph.loop.state.origin import is_library, own_work
-from taskgraph.loop.state.reach import Unkeepable
 
 _OF_TOOLS = re.compile(
     r"completed\.|__dso_|DW\.|\.gomp|__gcov|_ZStL8__ioinit"  # of compilers
@@ -30,10 +28,8 @@ _OF_TOOLS = re.compile(
 )
 """The beginnings of the names of variables that compilers and generators of wrappers add."""
 
-GUARD = "_ZGV"
-"""Begins the name of the flag that tells whether C++ has initialized a static variable."""
-
 _INSTALLED = re.compile(r"^/(usr|opt|memfd)|/lib(64|exec)?/|/\.cache/(?!torch_extensions)")
+_OF_MPI = re.compile("libmpi|libopen-|libpmix|libuc[mpst]|libfabric|mca_")
 _OURS = str(Path(__file__).resolve().parents[3])
 _DELETED = " (deleted)"
 
@@ -60,7 +56,8 @@ def own_files() -> dict[str, int]:
 
 
 def _is_own(file: str) -> bool:
-    if file.startswith(_OURS + "/") or os.path.basename(file) in os.environ.get("LD_PRELOAD", ""):
+    name = os.path.basename(file)
+    if file.startswith(_OURS + "/") or _OF_MPI.match(name) or name in os.environ.get("LD_PRELOAD", ""):
         return False
     if file.startswith((f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")) or is_library(file):
         return False
@@ -127,27 +124,3 @@ def pointed_at(memory: NDArray[np.uint8]) -> set[str]:
     if 10 * np.count_nonzero(places % 2) < words.size:  # some pairs of integers look like addresses by chance
         return set()
     return {mappings[at // 2].file.removeprefix("[heap]") for at in np.unique(places) if at % 2}
-
-
-class _Static(Kind):
-    """The memory of a static variable. Its content has the form of that of an array."""
-
-    levels = 2
-
-    def content(self, value: Any) -> Any:
-        return value.copy(), {}
-
-    def fill(self, value: Any, content: Any) -> None:
-        value[:] = content[0]
-
-    def check(self, path: str, value: Any) -> None:
-        if pointed_at(value):
-            raise Unkeepable(
-                path,
-                "a static variable with a pointer, as to allocated memory, which cannot be saved: pass an array of "
-                "NumPy to the compiled code. If the memory is a constant table or scratch space, allocate it before "
-                "tg.run",
-            )
-
-
-STATIC = _Static()

@@ -4,42 +4,37 @@ Some turn out to belong to the process, and are left to it from then on:
 
 Rule 1: what an import changes, such as a table of formats. Python imports a module once for all tasks.
 Rule 2: what cannot be copied, such as a connection, and the flags of its module. The user gets a warning.
-Rule 3: a static variable that points to memory which was allocated before the job. The user gets a warning.
 """
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import io
 import logging
 import os
 import re
-import sys
 import threading
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import cloudpickle
 import numpy as np
-from numpy.typing import NDArray
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.state.attributes import is_found_by_name
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS
-from taskgraph.loop.state.libraries.compiled import GUARD, STATIC, own_files, pointed_at, symbols_of
 from taskgraph.loop.state.libraries.objects import note_constants
-from taskgraph.loop.state.libraries.runtimes import generators_of
 from taskgraph.loop.state.libraries.search import Found, Search
+from taskgraph.loop.state.libraries.statics import StaticValues
 from taskgraph.loop.state.libraries.unkept import Unkept
-from taskgraph.loop.state.libraries.variable import KINDS, Attribute
+from taskgraph.loop.state.libraries.variable import KINDS, Attribute, warn_of_shared
 from taskgraph.loop.state.origin import is_of_program
-from taskgraph.loop.state.private import MOST_COPIED, PrivateValues, Start
+from taskgraph.loop.state.private import PrivateValues, Start
 from taskgraph.loop.state.reach_outside import reach_data
 
 log = logging.getLogger(__name__)
@@ -49,26 +44,16 @@ _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECA
 
 
 class LibraryValues:
-    """Adds such variables to what each task has for itself.
-
-    Attributes
-    ----------
-    loaded
-        The modules and shared objects with such variables that were loaded since the job began.
-    """
+    """Adds such variables to what each task has for itself."""
 
     def __init__(self, private: PrivateValues) -> None:
-        self.loaded: list[str] = []
+        self._imported: list[str] = []
         self._private = private
         self._search = Search(private)
         self._homes: dict[str, str] = {}  # the module of each path, unless the program itself assigns it
-        self._files: set[str] = set()
         self._examined: set[str] = set()
-        self._loaders: dict[tuple[type, str], Any] = {}
-        self._handles: set[int | None] = set()
-        self._guarded: list[tuple[NDArray[np.uint8], NDArray[np.uint8]]] = []
         self._unkept: Unkept | None = None
-        self._add_compiled()  # it is no part of the program yet, because its pointers differ between the processes
+        self._statics = StaticValues(private)  # before the program, because pointers differ between the processes
         note_constants()
         private.begin_program()
         private.of_tasks = self._of_tasks
@@ -81,37 +66,30 @@ class LibraryValues:
         """Add what the program may change of new modules, given the paths of what their import has changed."""
         self._private.leave_to_process(path for path in changed if path in self._homes)
         note_constants()
-        self.begin()
         for name in sorted(modules):
             if found := self._search.from_import(name):
-                self.loaded.append(name)
+                self._imported.append(name)
                 self._add(found)
-        self.loaded += self._add_compiled()
+        self._statics.begin()
+        self._statics.add_loaded()
+
+    @property
+    def loaded(self) -> tuple[str, ...]:
+        """The modules and shared objects with such variables that were loaded since the job began."""
+        return *self._imported, *self._statics.loaded
 
     def load(self, names: Iterable[str]) -> None:
         """Load what another process had `loaded`. A saved state refers to it."""
         for name in names:
-            if name not in self.loaded and os.path.basename(name) not in map(os.path.basename, self._files):
-                with suppress(ImportError, OSError):
-                    ctypes.CDLL(name) if os.path.isabs(name) else importlib.import_module(name)
+            if os.path.isabs(name):
+                self._statics.load(name)
+            elif name not in self._imported:
+                with suppress(ImportError):
+                    importlib.import_module(name)
 
     def begin(self) -> None:
-        """Begin to notice what `ctypes` and cffi load."""
-        cffi: Any = sys.modules.get("cffi")
-        for cls, name in [(ctypes.CDLL, "__init__"), (getattr(cffi, "FFI", None), "dlopen")]:
-            if cls is not None and (cls, name) not in self._loaders:
-                self._loaders[cls, name] = getattr(cls, name)
-                setattr(cls, name, self._noticing(getattr(cls, name)))
-
-    def _noticing(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        def load(loader: object, *arguments: Any, **keywords: Any) -> Any:
-            found = function(loader, *arguments, **keywords)
-            if (handle := getattr(loader, "_handle", None)) is None or handle not in self._handles:
-                self._handles.add(handle)
-                self.loaded += self._add_compiled()
-            return found
-
-        return load
+        """Begin to notice the shared objects that the program loads."""
+        self._statics.begin()
 
     def watch(self) -> None:
         """Note what the libraries of the program contain, unless that was done. Call this after the first step."""
@@ -119,22 +97,18 @@ class LibraryValues:
 
     def end(self, *, is_disturbed: bool) -> None:
         """Give the process back to the script, given whether tasks have shared it or were restarted."""
-        for (cls, name), function in self._loaders.items():
-            setattr(cls, name, function)
-        for guard, variable in self._guarded:
-            if pointed_at(variable):  # each task has registered the destructor, and it would free the memory as often
-                guard[:] = variable[:] = 0
+        self._statics.end()
         if is_disturbed and self._unkept and (changed := list(self._unkept.changed())):
             log.warning(
-                "the program has changed variables within libraries that its tasks have shared, and that no restart "
-                "has restored: %s. That does no harm if they are caches. Otherwise the result may be wrong",
+                "steps have changed these variables within libraries: %s. Tasks have shared them, and no restart has "
+                "restored them. That does no harm if they are caches. Otherwise the result may be wrong",
                 ", ".join(changed[:5]) + (f" and {len(changed) - 5} more" if changed[5:] else ""),
             )
 
     def _add(self, variables: Iterable[Found]) -> None:
         added: list[tuple[str, object, Kind]] = []
         for name, value, home in variables:
-            path, kind = self._unused(name), KINDS.get(type(value))
+            path, kind = self._private.unused(name), KINDS.get(type(value))
             objects = [(path, value, kind)] if kind else list(reach_data({path: value}, self._private))
             self._private.add(objects)
             added += objects
@@ -143,42 +117,7 @@ class LibraryValues:
         self._private.add(_others_within(added))
         for name in sorted(self._search.seeds - self._examined):
             self._examined.add(name)
-            _warn(f"the generator of {name}", "cannot be copied")
-
-    def _add_compiled(self) -> list[str]:
-        """Add the variables of shared objects that are new. Return these files."""
-        files = {file: address for file, address in own_files().items() if file not in self._files}
-        self._files.update(files)
-        for file, address in files.items():
-            symbols = symbols_of(file, address)
-            generators = generators_of(file, symbols.imported)
-            self._add(Found(path, one, None) for path, one in generators if path not in self._private.objects)
-            self._add_static(os.path.basename(file), symbols.variables)
-        return list(files)
-
-    def _add_static(self, file: str, variables: Iterable[tuple[str, NDArray[np.uint8] | None]]) -> None:
-        added = {}
-        for name, memory in variables:
-            path = self._unused(f"{name} in {file}")
-            if memory is None or memory.nbytes > MOST_COPIED:
-                _warn(path, "cannot be copied")
-                continue
-            targets = pointed_at(memory)
-            if any(os.path.basename(one).startswith(("python", "libpython")) for one in targets):
-                continue  # it describes a type or a module to Python
-            if "" in targets and file not in map(os.path.basename, targets):
-                _warn(path, "points to memory that cannot be copied")
-            else:
-                self._private.add([(path, memory, STATIC)])
-                added[name] = memory
-        guards = ((one, added.get("_Z" + name.removeprefix(GUARD))) for name, one in added.items())
-        self._guarded += [(guard, one) for guard, one in guards if one is not None and not guard.any()]
-
-    def _unused(self, path: str) -> str:
-        """Return a path that no other object has. Two functions or classes may have the same name."""
-        while path in self._private.objects:
-            path += "'"
-        return path
+            warn_of_shared(f"the generator of {name}")
 
     def _of_tasks(self, changed: list[Start], is_to_save: bool) -> list[Start]:
         """Return those of the changed objects that belong to the task that runs."""
@@ -194,7 +133,7 @@ class LibraryValues:
     def _examine(self, one: Start, neighbors: list[Start]) -> None:
         """Apply rule 2 to an object that has changed, given all changed ones of its module."""
         if not _can_be_copied(one.kind.content(one.value), self._private):
-            _warn(one.path, "cannot be copied")
+            warn_of_shared(one.path)
             self._private.leave_to_process(other.path for other in neighbors if other is one or _is_flag(other))
 
 
@@ -230,11 +169,3 @@ def _can_be_copied(content: object, private: PrivateValues) -> bool:
 
 
 _KEPT = np.ndarray, type(threading.Lock()), type(threading.RLock()), weakref.ref
-
-
-def _warn(what: str, why: str) -> None:
-    log.warning(
-        "%s %s. The tasks of a process share it, and a failure does not restore it: the result must not depend on what "
-        "the function changes there",
-        what, why,
-    )  # fmt: skip

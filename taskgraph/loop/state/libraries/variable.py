@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -9,6 +10,8 @@ from typing import Any
 from taskgraph._native.seen import Seen
 from taskgraph.loop.state.attributes import is_found_by_name
 from taskgraph.loop.state.kind import Kind
+
+log = logging.getLogger(__name__)
 
 MISSING = object()
 """The value of a variable that does not exist."""
@@ -120,3 +123,12 @@ class _AnyAttributes(Kind):
 
 
 KINDS: dict[type, Kind] = {Attribute: _Variable(), Option: _Variable(), AnyAttributes: _AnyAttributes()}
+
+
+def warn_of_shared(what: str) -> None:
+    """Tell the user that a variable stays with the process."""
+    log.warning(
+        "%s cannot be copied. The tasks of a process share it, and a failure does not restore it: the result must not "
+        "depend on what the function changes there",
+        what,
+    )
