@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import mmap
 import os
@@ -13,6 +14,7 @@ from pathlib import Path
 import mpmath
 import numpy as np
 import pytest
+import rustworkx
 import shapely
 import sympy
 
@@ -100,6 +102,7 @@ def test_the_variables_and_random_numbers_of_fortran_belong_to_the_task(mpirun, 
     [
         ("connection", "stateful._connection cannot be copied"),
         ("allocated", "in COMPILED.so cannot be copied"),
+        ("generator_in_cache", "within libraries: stateful._cached_generators['numpy']. "),
         ("generator", "within libraries: stateful._tickets. "),
     ],
 )
@@ -174,3 +177,51 @@ def test_a_masked_array_that_was_received_is_kept():
         return field.sum()
 
     assert tg.run(program, tasks=2, progress="off", rehearse=1) == 1002
+
+
+def test_a_compiled_object_is_not_filled_a_second_time():
+    def program(comm):
+        graph = rustworkx.generators.path_graph(10)
+        for step in comm.steps(3):
+            graph.add_node(step)
+        return graph.num_nodes(), graph.num_edges()
+
+    assert tg.run(program, progress="off", rehearse=1) == (13, 9)
+
+
+@pytest.mark.filterwarnings("ignore:numpy.ndarray size changed")
+@pytest.mark.parametrize("mode", ["w", "a"])
+def test_a_file_of_netcdf_that_is_made_before_the_loop_keeps_what_the_steps_add(tmp_path, mode):
+    from netCDF4 import Dataset
+
+    def program(comm):
+        with Dataset(tmp_path / "u.nc", mode) as file:
+            file.createVariable("u", "i8", [file.createDimension("time")])
+        for step in comm.steps(3):
+            with Dataset(tmp_path / "u.nc", "a") as file:
+                file["u"][step] = step
+
+    tg.run(program, progress="off", rehearse=1)
+    with Dataset(tmp_path / "u.nc") as file:
+        assert file["u"][:].tolist() == [0, 1, 2]
+
+
+def test_a_file_that_a_thread_of_asyncio_makes_before_the_loop_is_not_emptied(tmp_path):
+    def program(comm):
+        asyncio.run(asyncio.to_thread((tmp_path / "log").write_text, "header"))
+        for step in comm.steps(3):
+            with open(tmp_path / "log", "a") as log:
+                log.write(f" {step}")
+
+    tg.run(program, progress="off", rehearse=1)
+    assert (tmp_path / "log").read_text() == "header 0 1 2"
+
+
+def test_what_only_the_constructor_of_an_object_could_restore_is_named(stateful):
+    def program(comm):
+        molecule = stateful.Molecule(1)
+        for _ in comm.steps(3):
+            molecule.atoms += 1
+
+    with pytest.raises(tg.UsageError, match="molecule is different after the restart"):
+        tg.run(program, progress="off", rehearse=1)

@@ -273,6 +273,21 @@ def test_a_program_is_warned_of_objects_whose_changes_nobody_would_notice(caplog
     assert line.startswith("global CONTOURS (SerialContourGenerator) cannot be copied.")
 
 
+@functools.cache
+def contours():
+    return contour_generator(z=np.eye(4))
+
+
+def test_and_of_such_objects_that_a_cached_function_returns(caplog):
+    def program(comm):
+        for _ in comm.steps(5):
+            contours().lines(0.5)
+            time.sleep(0.02)
+
+    tg.run(program, tasks=2, progress="off")
+    assert caplog.text.count("global contours(...) (SerialContourGenerator) cannot be copied.") == 1
+
+
 DIGEST, MEMORY, PACKER = hashlib.sha256(), sqlite3.connect(":memory:", check_same_thread=False), zlib.compressobj()
 
 

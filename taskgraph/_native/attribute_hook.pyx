@@ -1,14 +1,16 @@
-"""Call a function whenever an attribute of an object is looked up.
+"""Change compiled types: call a function whenever an attribute is looked up, or replace one method.
 
-Python does not let anybody replace the methods of a compiled type. So this replaces the slot of the type that all
-lookups go through, also those of bytecode that has remembered a method. No object has to be found for that, and each
-keeps its type.
+Python does not let anybody replace the methods of a compiled type. For the hook, this replaces the slot of the type
+that all lookups go through, also those of bytecode that has remembered a method. No object has to be found for that,
+and each keeps its type.
 """
 
 cdef extern from "Python.h":
     ctypedef object (*getattrofunc)(object, object)
     ctypedef struct PyTypeObject:
         getattrofunc tp_getattro
+        unsigned long tp_flags
+    unsigned long Py_TPFLAGS_IMMUTABLETYPE
     void PyType_Modified(PyTypeObject*)
 
 cdef dict originals = {}    # what was in the slot of each type, as a number
@@ -45,3 +47,16 @@ def remove_hook():
 cdef void set_slot(PyTypeObject* cls, getattrofunc function) noexcept:
     cls.tp_getattro = function
     PyType_Modified(cls)        # so that bytecode forgets what it has found in this type
+
+
+def assign_attribute(owner, str name, value):
+    """Do the same as `setattr`, also for a compiled class, which Python does not allow."""
+    cdef PyTypeObject* cls = <PyTypeObject*>owner
+    cdef bint is_immutable = isinstance(owner, type) and cls.tp_flags & Py_TPFLAGS_IMMUTABLETYPE
+    if is_immutable:
+        cls.tp_flags ^= Py_TPFLAGS_IMMUTABLETYPE
+    try:
+        setattr(owner, name, value)
+    finally:
+        if is_immutable:
+            cls.tp_flags |= Py_TPFLAGS_IMMUTABLETYPE

@@ -130,8 +130,8 @@ class Program:
             if one not in self._warned_of:
                 self._warned_of.add(one)
                 log.warning(
-                    "%s cannot be copied. A task that moves to another process finds there what the script has made: "
-                    "the loop must not change it",
+                    "%s cannot be copied. The tasks of a process share it, and a task that moves finds that of another "
+                    "process: the loop must not change it",
                     one,
                 )
 

@@ -223,6 +223,8 @@ class Steps(StepIterator):
             if is_outside:
                 self._task.forbid_restart(error)
             return error
+        if not self._was_kept and self._state is not None:  # a step may have called a cached function
+            self._program.warn_of_unseen(self._state.outside.unseen())
         self._was_kept = self._was_kept or self.count.step > self.first  # before that, the program has made no objects
         return state
 

@@ -45,6 +45,10 @@ def generator(step):
     return stateful.ticket()
 
 
+def generator_in_cache(step):
+    return stateful.draw_from_cache()
+
+
 def of_thread(step):
     return stateful.count_in_thread()
 

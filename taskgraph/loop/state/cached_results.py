@@ -126,14 +126,17 @@ class CachedObjects:
         self._seen: dict[int, tuple[object, Prints]] = {}  # keeps the results alive, so that no id is used twice
         self.changed()
 
+    def results(self) -> list[tuple[str, object]]:
+        """Return all results, each with the path of its function."""
+        return [(f"{path}(...)", result) for path, one in self._functions.items() for _, result in entries(one)]
+
     def changed(self) -> list[str]:
         """Return which results have changed since the last call."""
         found: list[str] = []
         seen: dict[int, tuple[object, Prints]] = {}
-        results = [(path, result) for path, one in self._functions.items() for _, result in entries(one)]
-        for path, result in results:
+        for path, result in self.results():
             if not isinstance(result, ATOMS):
-                prints = fingerprint({f"{path}(...)": result}, (), shared=True)
+                prints = fingerprint({path: result}, (), shared=True)
                 found += differing(self._seen.get(id(result), (result, prints))[1], prints)
                 seen[id(result)] = result, prints
         self._seen = seen

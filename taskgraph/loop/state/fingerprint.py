@@ -67,6 +67,8 @@ def fingerprint(
             found[path] = _checksum_of(value, kind, shared)
         elif not is_of_process(value):
             found[path] = checksum(kind.content(value))
+        if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
+            found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
     return found
 
 

@@ -7,9 +7,7 @@ names of temporary files, the time, and what generators of random numbers withou
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import gc
 import io
 import os
 import shutil
@@ -26,6 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from taskgraph._native.attribute_hook import assign_attribute
 from taskgraph.ids import TaskId
 from taskgraph.loop.state.file_times import made_at
 from taskgraph.loop.state.origin import frame_of_program, own_work
@@ -139,7 +138,7 @@ def answer_thread(thread: int, answers: FirstAnswers) -> None:
     global _is_watching
     if not _of_threads:
         for (owner, name), function in _OWN.items():
-            _assign(owner, name, function)
+            assign_attribute(owner, name, function)
     if not _is_watching:  # Python cannot remove an audit hook
         _is_watching = True
         sys.addaudithook(_look)
@@ -152,7 +151,7 @@ def stop_answering() -> None:
         _of_threads.clear()
         for (owner, name), function in _ORIGINAL.items():
             if vars(owner)[name] is _OWN[owner, name]:  # the program has not replaced it
-                _assign(owner, name, function)
+                assign_attribute(owner, name, function)
 
 
 def _asked() -> tuple[FirstAnswers, str] | None:
@@ -393,15 +392,6 @@ def _clock(cls: type, name: str) -> Any:
     return classmethod(
         as_the_first_time(name, lambda cls, *arguments, **keywords: now.__get__(None, cls)(*arguments, **keywords))
     )
-
-
-def _assign(owner: Any, name: str, value: Any) -> None:
-    """Assign an attribute of a module, or of a compiled class, which Python does not allow."""
-    if isinstance(owner, type):
-        gc.get_referents(vars(owner))[0][name] = value
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
-    else:
-        setattr(owner, name, value)
 
 
 _OWN: dict[tuple[Any, str], Any] = {

@@ -650,8 +650,8 @@ def kind_of(value: object) -> Kind | None:
     steps = getattr(type(value), "__next__", None)
     if steps is not None and not isinstance(steps, types.FunctionType):
         return None  # `__setstate__` may not restore the position of an iterator
-    if type(inspect.getattr_static(type(value), "__setstate__", None)).__name__ in _OF_BINDINGS:
-        return None  # it is a constructor of C++, which cannot be called for an object that exists
+    if is_filled_once(type(value)):
+        return None
     if _says_its_state(value):
         copy = value.__reduce_ex__(4)
         state = copy[2] if isinstance(copy, tuple) and len(copy) > 2 else None
@@ -663,8 +663,18 @@ def kind_of(value: object) -> Kind | None:
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None
 
 
-_OF_BINDINGS = "instancemethod", "nb_method"
-"""The types of the methods that pybind11 and nanobind make."""
+def is_filled_once(cls: type) -> bool:
+    """Return whether the `__setstate__` of a compiled class is only made for new objects.
+
+    That of pybind11 and nanobind is a constructor, and that of Boost completes one. One in Rust or C may add to what an
+    object contains.
+    """
+    method = inspect.getattr_static(cls, "__setstate__", None)
+    if not isinstance(method, types.MethodDescriptorType):
+        return type(method).__name__ in ("instancemethod", "nb_method") or type(method).__module__ == "Boost.Python"
+    package = method.__objclass__.__module__.partition(".")[0]
+    return package not in sys.stdlib_module_names and package not in ("numpy", "scipy", "sklearn", "pandas", "torch")
+
 
 _WITH_LASTING_METHODS = *ATOMS, io.IOBase, type(datetime.datetime_CAPI)
 """The last one is what the functions of a library in C++ belong to."""
@@ -738,10 +748,11 @@ _OF_CONTAINERS = *ATOMS, list, set, types.FunctionType, types.MethodType, types.
 def is_refused_by_pickle(value: Any) -> bool:
     """Return whether an object can neither be restored in place nor be copied, such as an open file."""
     is_proxy = type(value) in weakref.ProxyTypes  # which seems to be of the type of its target
-    if is_proxy or isinstance(value, ATOMS) or _is_copied_by_program(type(value)) or kind_of(value) is not None:
+    if is_proxy or isinstance(value, ATOMS) or _is_copied_by_program(type(value)):
         return False
     try:
-        reduced(value)
+        if kind_of(value) is None:
+            reduced(value)
     except Exception:
         return True
     return False

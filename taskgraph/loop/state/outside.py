@@ -109,10 +109,12 @@ class Outside:
 
     def unseen(self) -> list[str]:
         """Return the objects of compiled libraries whose changes nobody would notice, because they cannot be copied."""
+        opaque = [one for one in self._watched.items() if self._reached.kinds[one[0]] is OPAQUE]
+        of_each_type = {(path, type(one)): one for path, one in (*opaque, *self._caches.results())}
         return [
-            f"{path} ({type(value).__name__})"
-            for path, value in self._watched.items()
-            if self._reached.kinds[path] is OPAQUE and _is_of_compiled_library(value) and is_refused_by_pickle(value)
+            f"{path} ({cls.__name__})"
+            for (path, cls), value in of_each_type.items()
+            if _is_of_compiled_library(value) and is_refused_by_pickle(value)
         ]
 
     def _prints(self) -> Prints:

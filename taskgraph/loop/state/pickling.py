@@ -300,10 +300,10 @@ def _refuse_other_class(value: Any) -> None:
         return
     copy = reduced(value)
     if isinstance(copy, tuple) and type(copy[0](*copy[1])) is not cls:
-        raise CannotCopy(
-            f"its copies are of another class than this {cls.__name__}. With pint, make the registry at module level, "
-            "and give it to pint.set_application_registry"
-        )
+        why = f"its copies are of another class than this {cls.__name__}"
+        if cls.__module__.partition(".")[0] != "pint":
+            raise pickle.PicklingError(why)
+        raise CannotCopy(f"{why}. Make the registry at module level, and give it to pint.set_application_registry")
 
 
 def _with_full_name(cls: type, made: Any) -> Any:

@@ -32,14 +32,20 @@ from taskgraph.loop.state.attributes import (
 from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.files import is_closed_file, is_for_reading, is_standard_stream
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, TUPLE, kind_of, may_be_address
+from taskgraph.loop.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, TUPLE, is_filled_once, kind_of, may_be_address
 from taskgraph.loop.state.origin import is_class_of_function, is_of_library, runs_program
 from taskgraph.loop.state.side_effects import original_of
 from taskgraph.loop.state.suspended import why_not
-from taskgraph.loop.state.views import address_of
+from taskgraph.loop.state.views import address_of, base_of
 
 LONGEST_PATH = 400
 """Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""
+
+INSTEAD = (
+    "Make it within each step. If it has no state that changes, each step may get it from a function with "
+    "functools.cache, but no variable may hold it from step to step"
+)
+"""What to write instead of an object that cannot be kept."""
 
 
 class Unkeepable(Exception):
@@ -120,6 +126,8 @@ class Walk:
 
     def _is_left_out(self, path: str, value: object) -> bool:
         """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
+        if type(value) is np.ndarray and value.base is not None:
+            _refuse_foreign_view(path, value)
         if type(value) in self._ordinary:
             return False
         self._refuse(path, value)
@@ -138,7 +146,7 @@ class Walk:
         try:
             return kind_of(value)
         except Exception as error:  # of its own `__reduce_ex__`
-            raise Unkeepable(path, f"an object that cannot be kept: {error}") from None
+            raise Unkeepable(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
 
     def _refuse(self, path: str, value: object) -> None:
         """Raise `Unkeepable` if an object of this type cannot be kept."""
@@ -189,6 +197,14 @@ def _has_own_state(value: object) -> bool:
 
 _BUILTINS = vars(builtins)
 """`exec` and `runpy` add it to the names that they are given."""
+
+
+def _refuse_foreign_view(path: str, array: Any) -> None:
+    """Raise `Unkeepable` if an array shows the memory of a compiled object. A restart would separate the two."""
+    base = base_of(array)
+    owner = type((array if base is None else base).base)
+    if owner.__module__ != "builtins" and array.flags.writeable and is_filled_once(owner):
+        raise Unkeepable(path, f"a view of the memory of a {owner.__name__}: get it within each step, or copy it")
 
 
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import decimal
+import random
 import sys
 import threading
 import warnings
@@ -28,6 +29,8 @@ def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[]
         found.append(partial(sklearn.set_config, **sklearn.get_config()))
     if hasattr(torch, "set_grad_enabled"):
         found.append(partial(torch.set_grad_enabled, torch.is_grad_enabled()))
+    if igraph := getattr(sys.modules.get("igraph"), "set_random_number_generator", None):
+        found.append(partial(igraph, random))  # its import has done so only for its own thread
     return found
 
 

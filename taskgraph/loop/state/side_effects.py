@@ -26,6 +26,7 @@ from typing import Any
 
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
+from taskgraph._native.attribute_hook import assign_attribute
 from taskgraph.loop.state.databases import keep_tables, path_of, release_tables
 from taskgraph.loop.state.file_times import made_at
 from taskgraph.loop.state.first_answers import earlier_content, has_removed
@@ -61,10 +62,14 @@ def keep_files(thread: int, *, only_reads: bool = False) -> None:
     It also reads smaller files as they were the first time. With `only_reads` it does no more than that.
     """
     if not _since:
-        hdf5 = sys.modules.get("h5py.h5f")
-        for (module, name), function in (_OWN | ({(hdf5, "create"): _create_hdf5} if hdf5 else {})).items():
-            _replaced[module, name] = getattr(module, name)
-            setattr(module, name, function)
+        functions: dict[tuple[Any, str], Any] = dict(_OWN)
+        if hdf5 := sys.modules.get("h5py.h5f"):
+            functions[hdf5, "create"] = _create_hdf5
+        if dataset := getattr(sys.modules.get("netCDF4"), "Dataset", None):
+            functions[dataset, "__init__"] = _open_netcdf
+        for (owner, name), function in functions.items():
+            _replaced[owner, name] = getattr(owner, name)
+            assign_attribute(owner, name, function)
     _since[thread] = 0 if only_reads else time.time_ns()
 
 
@@ -74,8 +79,8 @@ def release_files(thread: int) -> None:
     for database in _databases.pop(thread, ()):
         release_tables(database)
     while not _since and _replaced:
-        (module, name), function = _replaced.popitem()
-        setattr(module, name, function)
+        (owner, name), function = _replaced.popitem()
+        assign_attribute(owner, name, function)
 
 
 def remove_temporary() -> None:
@@ -84,9 +89,21 @@ def remove_temporary() -> None:
         _RMTREE(_temporary.pop(), ignore_errors=True)
 
 
+def _kept_since() -> int | None:
+    """Return since when the files of this thread are kept, or None. Some threads work for the task that runs."""
+    since = _since.get(threading.get_ident())
+    if since is None and threading.current_thread().name.startswith(_OF_POOLS):
+        return max(_since.values(), default=None)
+    return since
+
+
+_OF_POOLS = "asyncio", "zarr"
+"""The beginnings of the names of such threads."""
+
+
 def _is_kept(path: Any) -> bool:
     """Return whether this thread shall leave a file or directory as it is."""
-    since = _since.get(threading.get_ident())
+    since = _kept_since()
     if since is None or not isinstance(path, str | bytes | os.PathLike):
         return False
     while time.clock_gettime_ns(_CLOCK_OF_FILES) <= since:  # a file made now would look older
@@ -102,7 +119,7 @@ class _LateFile(io.FileIO):
 
     def write(self, data: Any) -> int:
         """Write bytes, or drop them. Return how many."""
-        return memoryview(data).nbytes if threading.get_ident() in _since else super().write(data)
+        return super().write(data) if _kept_since() is None else memoryview(data).nbytes
 
 
 def _open(
@@ -122,7 +139,7 @@ def _open(
         if not set("b+").intersection(mode):
             return io.TextIOWrapper(io.BufferedWriter(_LateFile(file, "a")), encoding, errors, newline)
         file, mode = os.memfd_create("kept"), mode.replace("x", "w")
-    since = _since.get(threading.get_ident()) if isinstance(mode, str) else None
+    since = _kept_since() if isinstance(mode, str) else None
     if since is not None and "r" in mode and "+" not in mode and (data := earlier_content(file)) is not None:
         file = os.memfd_create("earlier")
         os.write(file, data)
@@ -157,8 +174,15 @@ def _create_hdf5(path: bytes, flags: int, **properties: Any) -> Any:
     return _replaced[hdf5, "create"](path, flags, **properties)
 
 
+def _open_netcdf(dataset: Any, filename: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> None:
+    """Open a file for netCDF4. Instead of creating one that is kept, create one in memory."""
+    if mode != "r" and (mode[0] in "wx" or not os.path.exists(filename)) and _is_kept(filename):
+        filename, mode, keywords = f"{filename}.kept", "w", keywords | {"diskless": True, "persist": False}
+    _replaced[sys.modules["netCDF4"].Dataset, "__init__"](dataset, filename, mode, *arguments, **keywords)
+
+
 def _open_descriptor(path: Any, flags: int, *arguments: Any, **keywords: Any) -> int:
-    if flags & os.O_CREAT and _since.get(threading.get_ident()) and has_removed(path):
+    if flags & os.O_CREAT and _kept_since() and has_removed(path):
         return os.memfd_create("kept")
     if flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL) and _is_kept(path):
         if flags & os.O_WRONLY:

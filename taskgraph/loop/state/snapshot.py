@@ -52,7 +52,7 @@ from taskgraph.loop.state.pickling import (
 )
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import own_outputs
-from taskgraph.loop.state.reach import Unkeepable, reach
+from taskgraph.loop.state.reach import INSTEAD, Unkeepable, reach
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
 
@@ -63,7 +63,6 @@ WATCHED = 1 << 20
 """A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
 
 
-_INSTEAD = "Make it within each step, or in a function with functools.cache, which each process calls for itself"
 _LIST = "Make a list of what it yields: items = iter(list(...))"
 
 
@@ -397,7 +396,7 @@ class LoopState:
                 self._dump(content)
             except Exception as own:
                 value = variables.get(path, self._found.get(path, (None,))[0])
-                instead = _LIST if hasattr(type(value), "__next__") else _INSTEAD
+                instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
                 why = own if isinstance(own, CannotCopy) else f"{str(own).rstrip('.')}. {instead}"
                 return Unkeepable(path, f"an object that cannot be kept: {why}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
@@ -432,7 +431,9 @@ class LoopState:
         changed = differing(before, self._fingerprint(now))
         if changed:
             raise Unkeepable(
-                changed[0], "different after the restart: the code before the loop must do the same each time"
+                changed[0],
+                "different after the restart: the code before the loop must do the same each time. If it does, a "
+                "library has not restored all of its object: keep plain values, and make the object in each step",
             )
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
@@ -500,4 +501,4 @@ def _content(path: str, value: Any, kind: Kind) -> Any:
     try:
         return kind.content(value)
     except Exception as error:
-        raise Unkeepable(path, f"an object that cannot be kept now: {error}. {_INSTEAD}") from error
+        raise Unkeepable(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error

@@ -28,6 +28,10 @@ def reduce_of_library(value: Any) -> Reduced | None:
     shapely: Any = sys.modules.get("shapely")
     if isinstance(value, getattr(shapely, "Geometry", ())) and (grid := shapely.get_precision(value)):
         return _geometry, (value.__reduce__(), grid)
+    chemistry: Any = sys.modules.get("rdkit.Chem")
+    if cls is getattr(chemistry, "Mol", None) and not vars(value):
+        options = chemistry.PropertyPickleOptions
+        return cls, (value.ToBinary(options.AllProps | options.CoordsAsDouble),)
     return None
 
 

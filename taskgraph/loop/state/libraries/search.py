@@ -56,6 +56,8 @@ _KEPT_ELSEWHERE = frozenset({
     "logging.root", "logging.Logger.manager", "torch.ops", "torch.classes",
 })  # fmt: skip
 
+_SEEDS = re.compile("seed|set_random", re.IGNORECASE)
+
 _CONTAINERS = dict, list, set, collections.deque, collections.UserDict, bytearray, array.array
 _CHANGED_BY_USE = (
     itertools.count, itertools.cycle, collections.defaultdict, random.Random, np.random.Generator,
@@ -272,11 +274,7 @@ class Search:
                 elif name in reader.use.names and name[:2] != "__" and not (reader.module and NO_STATE.search(name)):
                     self._visit(f"{path if holder is owner else _path_of(holder)}.{name}", value, reader)
                 if is_module and not is_closed and not isinstance(value, types.FunctionType):
-                    if (
-                        "seed" in name.lower()
-                        and isinstance(value, types.BuiltinFunctionType)
-                        and _is_of(value, package)
-                    ):
+                    if _SEEDS.search(name) and _is_compiled(value) and not is_of_program(path):
                         self.seeds.add(f"{path}.{name}")
                     self._add_option(f"the option of {path}.{name}", partial(guessed, owner, name), None)
 
@@ -344,9 +342,9 @@ def _is_read_whole(module: str) -> bool:
     return not (package_of(module) in _OF_PROCESS or package_of(module) in _WITH_SETTERS or is_of_program(module))
 
 
-def _is_of(function: Any, package: str) -> bool:
-    """Return whether a compiled function belongs to a library, and is no method of an object."""
-    return _is_read_whole(package) and isinstance(function.__self__, types.ModuleType | None)
+def _is_compiled(value: object) -> bool:
+    """Return whether a value is a compiled function, and no method of an object."""
+    return isinstance(value, types.BuiltinFunctionType) and isinstance(value.__self__, types.ModuleType | None)
 
 
 def _is_within(reader: _Reader, package: str) -> bool:

@@ -51,18 +51,23 @@ class Unkept:
         self._packages, self._is_kept = packages, is_kept
         self._first: list[tuple[str, object, _Parts]] = []
         modules = [(name, one) for name, one in list(sys.modules.items()) if package_of(name) in packages]
-        todo = collections.deque[tuple[str, object]](sorted(modules, key=lambda one: one[0]))
-        seen = {id(one): one for _, one in todo}
-        while todo and len(self._first) < MOST_OBJECTS:
-            path, value = todo.popleft()
+        todo = collections.deque[tuple[str, object, bool]]((name, one, False) for name, one in modules)
+        seen: dict[int, object] = {id(one): one for _, one in modules}
+        while todo and len(seen) - len(todo) < MOST_OBJECTS:
+            path, value, is_in_cache = todo.popleft()
             parts = None if value in known else self._parts_of(value)
             if parts is None:
                 continue
-            self._first.append((path, value, parts))
+            if not is_in_cache or type(value) in _GENERATORS:
+                self._first.append((path, value, parts))
             for key, part in parts.items() if _has_names(value) or len(parts) <= _MOST_FOLLOWED else ():
-                if type(part) not in _PLAIN and id(part) not in seen and self._counts(value, key):
+                if (
+                    type(part) not in _PLAIN
+                    and id(part) not in seen
+                    and not (_has_names(value) and is_kept(value, key))
+                ):
                     seen[id(part)] = part
-                    todo.append((_path(path, value, key), part))
+                    todo.append((_path(path, value, key), part, is_in_cache or not self._counts(value, key)))
 
     def changed(self) -> Iterator[str]:
         """Yield the paths of what is different now."""
@@ -111,6 +116,9 @@ _HIDDEN: dict[type, Callable[[Any], Iterable[object]]] = {
     functools._lru_cache_wrapper: _singletons,
 }
 """Types whose state lies elsewhere than in attributes, and how to read it."""
+
+_GENERATORS = np.random.Generator, np.random.RandomState, random.Random
+"""These count even within what a library calls a cache."""
 
 
 def _has_names(value: object) -> bool:
