@@ -14,8 +14,7 @@ _T = TypeVar("_T")
 class _Services(Protocol):
     @property
     def mailbox(self) -> Mailbox: ...
-    @property
-    def repeats(self) -> bool: ...
+    def sends(self, value: object) -> bool: ...
     def once(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
 
 @disjoint_base
@@ -53,7 +52,7 @@ class NativeComm:
     ----------
     services
         What the task does for the communicator. ``services.mailbox`` sends and receives. While it is not live,
-        ``services.repeats`` tells whether to leave out a send, and ``services.once(receive, ...)`` receives.
+        ``services.sends(value)`` tells whether to send a value, and ``services.once(receive, ...)`` receives.
     group
         The tasks of the communicator, by rank.
     rank
@@ -172,7 +171,7 @@ class NativeComm:
         """Return the tree for reductions."""
 
     def _together_now(self, tag: int, value: Any, combine: Callable[[Any, Any], Any]) -> Any: ...
-    def _say(self, tag: int, to: int, value: object) -> None:
+    def _say(self, tag: int, to: int, value: object, defined: object = None) -> None:
         """Send a value of a collective. `tag` describes the call and contains its number."""
 
     def _hear(self, tag: int, source: int) -> Any:

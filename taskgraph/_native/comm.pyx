@@ -96,7 +96,7 @@ cdef class NativeComm:
     ----------
     services
         What the task does for the communicator. ``services.mailbox`` sends and receives. While it is not live,
-        ``services.repeats`` tells whether to leave out a send, and ``services.once(receive, ...)`` receives.
+        ``services.sends(value)`` tells whether to send a value, and ``services.once(receive, ...)`` receives.
     group : sequence of int
         The tasks of the communicator, by rank.
     rank : int
@@ -206,11 +206,9 @@ cdef class NativeComm:
         cdef int task = self.task_at(dest, "dest"), number = self.tag_from(tag, False)
         if task == NOBODY:
             return 0
-        if self.box.is_usable():
-            return self.box.send(task, self._context, number, value)
-        if self._services.repeats:          # it was sent before the task was restarted
-            return 0
-        return self.box.send(task, self._context, number, value)
+        if self.box.is_usable() or self._services.sends(value):
+            self.box.send(task, self._context, number, value)
+        return 0
 
     cdef TaskMessage get(self, object source, object tag):
         """Return the next value that fits, or None if the source is `MPI.PROC_NULL`."""
@@ -314,6 +312,7 @@ cdef class NativeComm:
         if self.box.is_usable() or self.size == 1:
             found = self.reduced(tag, given, call[1])
         else:
+            self._services.sends(given)
             found = self._services.once(self._reduced, tag, given, call[1])
         return self._apart(found, sendobj) if found is sendobj and not is_number else found
 
@@ -346,17 +345,29 @@ cdef class NativeComm:
         cdef ndarray given = into if sendbuf is self.in_place else self.simple(sendbuf)
         cdef tuple call = self.reduction(op)
         if (
-            self.box.is_usable() and given is not None and into is not None and call[3] is not None
+            given is not None and into is not None and call[3] is not None
             and are_alike(given, into) and is_plain(given) and cnp.PyArray_ISWRITEABLE(into) and not self.is_long(given)
         ):
             if cnp.PyArray_NDIM(given) != 1:
                 given = cnp.PyArray_Ravel(given, cnp.NPY_CORDER)
             if cnp.PyArray_NDIM(into) != 1:
                 into = cnp.PyArray_Ravel(into, cnp.NPY_CORDER)      # a view, because it is contiguous
-            self.together(self.numbered(call[2]), given, call[3], into)
-            return
+            return self.reduce_into(self.numbered(call[2]), given, call[3], into)
         self.in_place = self._in_place()
         self._allreduce(sendbuf, recvbuf, op)
+
+    cdef object reduce_into(self, int tag, ndarray given, object combine, ndarray into):
+        if self.box.is_usable() or self.size == 1:
+            self.together(tag, given, combine, into)
+            return
+        self._services.sends(given)
+        found = self._services.once(self._reduced_into, tag, given, combine, into)
+        if found is not into:
+            self._fill_reduced(into, found)
+
+    def _reduced_into(self, int tag, ndarray given, combine, ndarray into):
+        self.together(tag, given, combine, into)
+        return into
 
     cdef tuple reduction(self, object op):
         """Return what `_reduction` returns."""
@@ -381,8 +392,8 @@ cdef class NativeComm:
         tag = self.numbered(tag)
         if self.box.is_usable() or self.size == 1:
             return self.together(tag, value, combine, None)
-        # Tasks may have moved when this is repeated.
-        return self._services.once(self._together_now, tag, value, combine)
+        self._services.sends(value)
+        return self._services.once(self._together_now, tag, value, combine)     # tasks may move until it is repeated
 
     def _tree(self):
         """Return the tree for reductions."""
@@ -463,9 +474,12 @@ cdef class NativeComm:
             raise self._mismatch(tag, source, message.tag)
         return message.value
 
-    def _say(self, int tag, int to, value):
-        """Send a value of a collective. `tag` describes the call and contains its number."""
-        if self.box.is_usable() or not self._services.repeats:
+    def _say(self, int tag, int to, value, defined=None):
+        """Send a value of a collective. `tag` describes the call and contains its number.
+
+        If parts of the value may be old memory, `defined` is the index of the others.
+        """
+        if self.box.is_usable() or self._services.sends(value if defined is None else value[defined]):
             self.say(tag, to, value)
 
     def _hear(self, int tag, int source):

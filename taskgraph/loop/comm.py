@@ -56,16 +56,15 @@ class CommServices(TaskServices, Protocol):
         """The task's mailbox. While it is live, a communicator calls it directly."""
 
     @property
-    def repeats(self) -> bool:
-        """Whether the task was restarted, and runs code that it has run before."""
-
-    @property
     def ranks(self) -> Sequence[Rank]:
         """The rank that runs each task of the job."""
 
     @property
     def hosts(self) -> Sequence[int]:
         """The number of the host of each task of the job."""
+
+    def sends(self, value: object) -> bool:
+        """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
 
     def once(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function of the mailbox, or return what it returned before the task was restarted."""
@@ -128,6 +127,7 @@ class Comm(NativeComm, ProgramMethods):
         """Send a copy of an object. The request is complete when the other task has a receive for it."""
         task, tag = self._task(dest, "dest"), self._special_tag(tag, is_receive=False)
         send = self._services.mailbox.send_synchronously
+        self._services.sends(obj)
         number = None if task == NOBODY else self._once(send, task, self._context, tag, obj)
         return cast(Request, self._request(number, False, None))
 
@@ -399,6 +399,7 @@ class Comm(NativeComm, ProgramMethods):
         if self._is_long(given) and isinstance(combine, np.ufunc):
             tag = self._numbered(describe("Allreduce of a long buffer", 0, name_of(op)))
             check_writable(into)
+            self._services.sends(given)
             found = self._once(self._in_pieces, tag, given, combine, into)
         else:
             found = self._together(describe("Allreduce", 0, name_of(op)), given, checked(combine))

@@ -38,7 +38,7 @@ def balanced(size: int, dims: Sequence[int]) -> tuple[int, ...]:
 
 class _Members(Protocol):
     def _numbered(self, tag: int) -> int: ...
-    def _say(self, tag: int, to: int, value: object) -> None: ...
+    def _say(self, tag: int, to: int, value: object, defined: object) -> None: ...
     def _hear(self, tag: int, source: int) -> Any: ...
 
 
@@ -135,10 +135,11 @@ def _exchange(members: Any, tag: int, array: NDArray[Any], axis: int, width: int
     """Exchange the borders along the first axis of an array."""
     steps = [[side if at == axis else 0 for at in range(len(members._dims))] for side in (-1, 1)]
     below, above = (members.neighbor(*step) for step in steps)
+    inner = slice(None), *[slice(width, -width)] * (len(members._dims) - 1)  # borders may come from `np.empty`
     if below is not None:
-        members._say(tag, below, array[width : 2 * width])
+        members._say(tag, below, array[width : 2 * width], inner)
     if above is not None:
-        members._say(tag, above, array[-2 * width : -width])
+        members._say(tag, above, array[-2 * width : -width], inner)
         array[-width:] = members._hear(tag, above)  # in a ring of two, the first message comes from above
     if below is not None:
         array[:width] = members._hear(tag, below)

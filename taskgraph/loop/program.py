@@ -29,6 +29,7 @@ from taskgraph.loop.state.sharing import share, share_module
 from taskgraph.loop.state.side_effects import LogHandlers, StartMethod, TemporaryDirectories
 from taskgraph.loop.state.standard_input import StandardInput
 from taskgraph.loop.step_counts import without_counts
+from taskgraph.loop.transcript import Transcript
 from taskgraph.program.inputs import describe
 
 log = logging.getLogger(__name__)
@@ -71,6 +72,8 @@ class Program:
         How often a task has started the function in this process.
     answers
         What tasks have found outside of their loops, also before their first snapshot.
+    transcripts
+        What each task has done in this process after the last boundaries, by their times. 0: after its start.
     lost
         What the loop has changed at module level of this process, as an error. No task can restart here then.
 
@@ -100,6 +103,7 @@ class Program:
         self.data_outside: dict[str, int] = {}
         self.began, self.restarted, self.num_runs = time.time_ns(), 0, 0
         self.answers: dict[TaskId, FirstAnswers] = {}
+        self.transcripts: dict[TaskId, dict[int, Transcript]] = {}
         self.lost: UsageError | None = None
         self._warned_of: set[str] = set()
         self._threads = threading.enumerate()
@@ -146,6 +150,17 @@ class Program:
                     "are kept",
                     thread.name,
                 )
+
+    def warn_of_difference(self, difference: str) -> None:
+        """Warn once that a step has run again, and has done something else than the first time."""
+        if "difference" not in self._warned_of:
+            self._warned_of.add("difference")
+            log.warning(
+                "the steps that run again after the failure differ from their first run: %s. Unless this depends on "
+                "the time, the result may differ from that of a run without failures: look for a state that taskgraph "
+                "cannot see, such as random numbers within a compiled library, and set it in each step",
+                difference,
+            )
 
     def inputs(self) -> Inputs:
         """Describe the arguments that a run must have in common with the one that wrote its checkpoint.

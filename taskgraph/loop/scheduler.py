@@ -208,6 +208,10 @@ class Scheduler:
         self._due = time.monotonic() + max(SHORTEST_S, overhead * self._cost)
         self._cost = 0.0
 
+    def add_cost(self, seconds: float) -> None:
+        """Add time that a task has spent because of the last boundary."""
+        self._cost += seconds
+
     def _count_cost(self) -> None:
         """Add the time for which all tasks of this rank have stopped. While some still compute, none is lost."""
         if self._stopped_at is not None:

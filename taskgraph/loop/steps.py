@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Protocol
 
@@ -17,6 +17,7 @@ from taskgraph.loop.other_arguments import note_start, with_new_values
 from taskgraph.loop.program import Program
 from taskgraph.loop.ranks import look_for_ranks
 from taskgraph.loop.state import generators
+from taskgraph.loop.state.executors import wait_for_calls
 from taskgraph.loop.state.liveness import (
     begins_with_receive,
     is_left_as_at_its_end,
@@ -240,6 +241,15 @@ class Steps(StepIterator):
             return self.take()
         finally:
             self._state.is_within_step = False
+
+    def checksums(self) -> Mapping[str, object]:
+        """Return a checksum of each variable, by name. There are none if the state cannot be kept."""
+        assert self._state is not None
+        wait_for_calls()
+        try:
+            return self._state.checksums()
+        except Exception:  # `take` says why
+            return {}
 
     def listing(self) -> str:
         """Return a table of what is kept."""

@@ -48,6 +48,7 @@ from taskgraph.loop.state.side_effects import keep_files, release_files
 from taskgraph.loop.state.undone_files import allow_files, explain, hide_files, refuse_files
 from taskgraph.loop.steps import Steps
 from taskgraph.loop.trail import MOST_BYTES, Trail
+from taskgraph.loop.transcript import Transcript
 from taskgraph.loop.turns import Dropped, TurnThread
 from taskgraph.loop.world import forbid_world
 from taskgraph.program.context import Context
@@ -59,6 +60,8 @@ T = TypeVar("T")
 
 MOST_KEPT = 256 << 20
 """If the last states of finished loops have more bytes, the user gets a warning."""
+MOST_TRANSCRIPTS = 8
+"""A task keeps its transcripts from so many boundaries. After the loss of a host it may return to an earlier one."""
 
 log = logging.getLogger(__name__)
 
@@ -162,6 +165,7 @@ class LoopTask(Task):
         if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
         self._places = Places()
+        self._transcripts = program.transcripts.setdefault(task_id, {})
         self._start_again()  # here, as the progress display may read `thread` and `count` before `init` runs
 
     def __reduce__(self) -> NoReturn:
@@ -194,7 +198,8 @@ class LoopTask(Task):
         self._taken: Packed | None = None
         self._replays = then.next_step is not None
         self._again = deque(then.received if self._replays else ())
-        self._is_within_call = False
+        self._is_within_call = self._is_before_step = False
+        self._transcript: Transcript | None = None
         self._begun = 0
         self._restarted = self._program.restarted
         self._logs = Logs(dict(then.logs))
@@ -238,6 +243,8 @@ class LoopTask(Task):
         generators.seed_thread(self._then.first_random, self.id)
         if self._replays:
             keep_files(threading.get_ident())
+        else:
+            self._begin_transcript(0)
         try:
             self.result = self._call()
             if self._replays:
@@ -353,6 +360,8 @@ class LoopTask(Task):
             loggers=tuple(self._program.process_wide.new_loggers),
             time=time.time_ns(),
         )
+        if self.waits_for_boundary and not (self._transcript is not None and self._transcript.has_more):
+            self._begin_transcript(now.time)
         return self._places.parts(pack(now))
 
     def _load(self, parts: Sequence[bytearray], from_file: bool) -> None:
@@ -364,10 +373,24 @@ class LoopTask(Task):
         self._then = unpack(parts)
         self._may_have_changed = from_file or self._then.is_from_file
         self.take_variables()  # its loggers are among them
+        self._end_transcript()
         for one in self._program.settings:
             one.put_back()
         self.close()
         self._start_again()
+
+    def _begin_transcript(self, boundary: int) -> None:
+        """Note what the task does from a boundary on, given by its time. Compare it if the task has been there."""
+        self._transcript = self._transcripts.setdefault(boundary, Transcript())
+        self._transcript.rewind()
+        if len(self._transcripts) > MOST_TRANSCRIPTS:
+            del self._transcripts[next(iter(self._transcripts))]
+
+    def _end_transcript(self) -> None:
+        """Add the variables to the transcript of the steps that run again, if the task has stopped before a step."""
+        steps, transcript = self.innermost, self._transcripts.get(self._then.time)
+        if self._is_before_step and steps is not None and transcript is not None and transcript is self._transcript:
+            transcript.stop_before_step(partial(self.thread.call, steps.checksums))
 
     def close(self) -> None:
         """End the function where it is, and ignore its result."""
@@ -479,12 +502,16 @@ class LoopTask(Task):
             for source, tag in self.mailbox.awaits
         )
         said = f"waits for {' or '.join(awaited)}"
+        return said + self._where()
+
+    def _where(self) -> str:
+        """Say in which line and step the task is, as the end of a sentence."""
         frame = self._frame()
         if frame is None:
-            return said
+            return ""
         path, step = frame.f_code.co_filename, f" in {self.count}" if self.is_in_loop else ""
         line = linecache.getline(path, frame.f_lineno).strip()
-        return f"{said} in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
+        return f" in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
 
     def computes(self) -> str:
         """Say in which step the task computes, with its stack from the function of the program on."""
@@ -522,12 +549,6 @@ class LoopTask(Task):
     # ---- for `comm`, in the thread of the task ----
 
     @property
-    def repeats(self) -> bool:
-        """Whether the function was restarted, and runs code that it has run before."""
-        self.thread.check()
-        return self._replays
-
-    @property
     def ranks(self) -> Sequence[Rank]:
         """The rank that runs each task of the job."""
         return self._ctx.messenger.ranks
@@ -537,21 +558,48 @@ class LoopTask(Task):
         """The number of the host of each task of the job."""
         return self._ctx.messenger.hosts
 
+    def sends(self, value: object) -> bool:
+        """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
+        self.thread.check()
+        self._transcribe(Transcript.send, value)
+        return not self._replays
+
     def once(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that receives values. After a restart, return what it returned the first time."""
-        if self.repeats:
+        self.thread.check()
+        if self._replays:
             if not self._again:
                 raise UsageError(_OTHERWISE.format(self.id, "more"))
             return loads(self._again.popleft())  # type: ignore[no-any-return]
-        if self._is_within_call or not self._trail.is_recorded:
+        if self._is_within_call:
             return function(*arguments)
         self._is_within_call = True
         try:
             found = function(*arguments)
         finally:
             self._is_within_call = False
-        self._trail.add(dumps(found))
+        if self._trail.is_recorded:
+            self._trail.add(dumps(found))
+        self._transcribe(Transcript.receive, found)
         return found
+
+    @property
+    def _is_transcribed(self) -> bool:
+        return self._transcript is not None and self._transcript.is_open
+
+    def _transcribe(self, event: Callable[[Transcript, T], str | None], value: T) -> None:
+        """Add an event to the transcript, if that is open. Warn if the task has done something else the first time.
+
+        The messages within a call do not count, because they depend on where the tasks run.
+        """
+        if self._transcript is None or not self._transcript.is_open or self._is_within_call:
+            return
+        began = time.monotonic()
+        if difference := event(self._transcript, value):
+            self._program.warn_of_difference(f"task {self.id} {difference}{self._where()}")
+        if not self._is_transcribed:
+            self._adapt()
+        self._scheduler.add_cost(time.monotonic() - began)
 
     # ---- for its loops ----
 
@@ -588,6 +636,7 @@ class LoopTask(Task):
             if self._then.directory is not None:
                 os.chdir(self._then.directory)
             self._replays = False
+            self._begin_transcript(self._then.time)
             release_files(threading.get_ident())
             if not self._may_have_changed:
                 refuse_files(threading.get_ident())
@@ -624,12 +673,12 @@ class LoopTask(Task):
         self._earlier_steps = self.steps_before + was_left
 
     def _adapt(self) -> None:
-        """Adapt to the innermost loop: the mailbox receives values by itself, unless they are recorded or replayed.
+        """Adapt to the innermost loop: the mailbox receives values by itself, unless they are noted or replayed.
 
         New memory is zeroed outside of loops. Arrays that a loop has made are always stored.
         """
         self._answers.is_asked = not self.is_in_loop
-        self.mailbox.is_live = not (self._replays or self._trail.is_recorded)
+        self.mailbox.is_live = not (self._replays or self._trail.is_recorded or self._is_transcribed)
         align_arrays(with_zeros=not self.is_in_loop)
 
     def _put_back(self, steps: Steps, mark: Mark) -> None:
@@ -657,11 +706,16 @@ class LoopTask(Task):
             now = steps.take().frozen()
             self._trail.set_mark(steps.mark(now, generators.take()))
             self._refusal = None  # it concerned a loop within this one
-        self._adapt()
+        self._transcribe(Transcript.step, steps.checksums)
         if self._trail.may_stop:
-            self._scheduler.before_step(self)
+            self._is_before_step = True
+            try:
+                self._scheduler.before_step(self)
+            finally:
+                self._is_before_step = False
             self._taken = None
             steps.ask_only(self.mailbox if trace.hook is None else None)
+        self._adapt()
 
     def end_loop(self, steps: Steps, state: Packed | UsageError) -> None:
         """Go on after the last step, with the state as it is now, or the reason why that cannot be kept."""

@@ -1,0 +1,170 @@
+"""Compare the steps that run again after a failure with their first run.
+
+A snapshot may lack a state that taskgraph cannot see, such as a generator of random numbers within a compiled library.
+Then the steps compute other values the second time. So a task notes checksums of the first values that it sends and
+receives after each boundary. If its process survives a failure, it compares them when the steps run again.
+
+Rule 1: only the first difference counts, because all later ones may follow from it.
+Rule 2: a task is not to blame if it has received another value. With `ANY_SOURCE` values may come in another order.
+Rule 3: a task that has received a value without a checksum cannot apply rule 2. Its transcript ends there.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from itertools import islice
+from typing import NamedTuple
+
+import numpy as np
+
+from taskgraph._native.comm import Placeholder
+from taskgraph._native.mailbox import TaskMessage
+from taskgraph.loop.state.fingerprint import checksum
+from taskgraph.loop.state.tensors import arrays_of
+
+MOST_ENTRIES = 32
+"""A transcript ends after so many entries. While it lasts, the calls of `comm` take their slow way."""
+MOST_PARTS = 64
+"""So many parts of a value count for its checksum, such as the items of a list."""
+MOST_ELEMENTS = 1024
+"""About so many elements of a longer array count for its checksum."""
+MOST_NAMES = 5
+"""So many of the variables that differ are named."""
+
+Variables = Mapping[str, object]
+"""A checksum of each variable of a loop, by name."""
+
+_PADDED = "VgG"
+"""Structures and long doubles. Their elements may have unused bytes."""
+
+
+class Event(Enum):
+    """What a task does."""
+
+    SEND = auto()
+    RECEIVE = auto()
+    STEP = auto()
+    """It comes to the start of a step."""
+
+
+class Entry(NamedTuple):
+    """An event, and the checksum of its value."""
+
+    event: Event
+    checksum: int = 0
+
+
+class Transcript:
+    """What one task has done since a boundary. After `rewind`, events are compared with those of the first run.
+
+    `send`, `receive` and `step` return what differs, as the end of a sentence about the task, or None.
+
+    Attributes
+    ----------
+    is_open
+        Whether it takes more events.
+    """
+
+    def __init__(self) -> None:
+        self._entries: list[Entry] = []
+        self._at = 0
+        self._variables: dict[int, Variables] = {}
+        self.is_open = True
+
+    @property
+    def has_more(self) -> bool:
+        """Whether events of the first run are still to be compared."""
+        return self.is_open and self._at < len(self._entries)
+
+    def rewind(self) -> None:
+        """Go back to the boundary."""
+        self._at, self.is_open = 0, True
+
+    def send(self, value: object) -> str | None:
+        """Note a value that the task sends."""
+        return self._note(Entry(Event.SEND, sample(value)[0]))
+
+    def receive(self, value: object) -> str | None:
+        """Note a value that the task has received."""
+        number, is_whole = sample(value)
+        difference = self._note(Entry(Event.RECEIVE, number))
+        self.is_open = self.is_open and is_whole
+        return difference
+
+    def step(self, variables: Callable[[], Variables]) -> str | None:
+        """Note the start of a step. Compare the variables, if a failure has stopped the task here."""
+        difference = self._note(Entry(Event.STEP))
+        before = self._variables.pop(self._at, None)
+        names = [name for name, now in variables().items() if before.get(name, now) != now] if before else []
+        if not names:
+            return difference
+        self._end_here()
+        return f"has another value in {', '.join(names[:MOST_NAMES])}{', ...' * (len(names) > MOST_NAMES)}"
+
+    def stop_before_step(self, variables: Callable[[], Variables]) -> None:
+        """Note the variables of a task that a failure has stopped at the start of a step."""
+        if self.is_open and self._at:
+            self._variables[self._at] = variables()
+
+    def _note(self, entry: Entry) -> str | None:
+        """Add an entry, or compare it with the one that is there."""
+        if self._at == len(self._entries):
+            self._entries.append(entry)
+        first = self._entries[self._at]
+        if first == entry:
+            self._at += 1
+            self.is_open = self._at < MOST_ENTRIES
+            return None
+        self._end_here()
+        if first.event is not entry.event:
+            return "makes other calls of comm"
+        return "sends another value" if entry.event is Event.SEND else None
+
+    def _end_here(self) -> None:
+        """Forget what has followed the first time. It says nothing about this run."""
+        del self._entries[self._at :]
+        self._variables.clear()
+        self.is_open = False
+
+
+def sample(value: object) -> tuple[int, bool]:
+    """Return a checksum of the numbers, text and arrays in a value, and whether the value contains nothing else.
+
+    The time does not depend on the length of a list or an array.
+    """
+    found: list[object] = []
+    parts = [value]
+    is_whole = True
+    for part in islice(parts, MOST_PARTS):
+        if type(part) is np.ndarray and not part.dtype.hasobject and part.dtype.char not in _PADDED:
+            stride = part.size // MOST_ELEMENTS | 1  # odd, or it might find only the first column of a grid
+            found += part.shape, checksum(part.flat[::stride])
+        elif isinstance(part, str | bytes):
+            found += len(part), part[:MOST_ELEMENTS]
+        elif isinstance(part, int):
+            found.append(hash(part))  # Python refuses to print very long integers
+        elif part is None or isinstance(part, float | complex | np.number | np.bool_):
+            found.append(part)
+        elif (inner := _parts_of(part)) is not None:
+            found.append(len(inner))
+            parts += inner
+        else:
+            is_whole = False
+    return checksum(found), is_whole and len(parts) <= MOST_PARTS
+
+
+def _parts_of(value: object) -> list[object] | None:
+    """Return the first parts of a container, or None for an object of another type."""
+    if isinstance(value, list | tuple):
+        return list(islice(value, MOST_PARTS))
+    if isinstance(value, dict):
+        return list(islice(value.items(), MOST_PARTS))
+    if isinstance(value, TaskMessage):
+        return [value.source, value.tag, value.value]
+    if isinstance(value, Placeholder):
+        return []
+    if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
+        return [*arrays_of(value)]
+    return None
