@@ -411,6 +411,26 @@ def polls(comm):
     return mine
 
 
+def two_poll_for_the_next_step(comm):  # task 0 waits at a boundary, and the others let each other run
+    found = []
+    for step in comm.steps(STEPS):
+        if comm.rank == 0 and step % 2:
+            comm.send(step, 1), comm.send(step, 2)
+        elif comm.rank and step % 2 == 0 and step < STEPS - 1:
+            while not comm.iprobe(source=0):
+                pass
+            found.append(comm.recv(source=0))
+    return comm.gather(found)
+
+
+def long_integers(comm):  # Python refuses to print them
+    power, history = 10**5000, [[]]
+    for _ in comm.steps(STEPS):
+        power = comm.allreduce(power)
+        history.append(power)
+    return [hash(one) for one in history[1:]]
+
+
 def large_arrays(comm):  # they are stored apart from the rest of the state
     constant, state = np.arange(5000.0), np.zeros((100, 200), order="F")
     part, found, text = state[10:20], [], b""
@@ -436,7 +456,7 @@ RIGHT = [
     leaves_an_open_file,
     breaks_and_loops_again, returns_and_loops_again, raises_and_loops_again, breaks_past_else_and_loops_again,
     epochs_of_batches, loops_within_some_steps, iterators, polls, large_arrays,
-    redirects, changes_a_class, loads_the_next_batch,
+    redirects, changes_a_class, loads_the_next_batch, two_poll_for_the_next_step, long_integers,
 ]  # fmt: skip
 
 

@@ -44,6 +44,8 @@ UNASKED_S = 0.05
 """For so many seconds steps begin in compiled code, before the scheduler looks whether a checkpoint is due."""
 NEAR_STEPS = 2
 """When a boundary is announced, a task goes on to its step if that is at least so near. Others stop where they are."""
+MOST_LOOKS = 100
+"""Tasks that poll let each other run so often, before their rank replies to a probe."""
 PATIENCE_S = 10.0
 """Time without a boundary after which a task that prevents it is reported, in seconds."""
 
@@ -139,6 +141,7 @@ class Scheduler:
         self._tasks: dict[int, Runnable] = {}
         self._epoch = -1
         self._polling: set[int] = set()
+        self._looks = 0
         self._at_start: dict[int, bool] = {}
         self._due = time.monotonic() + SHORTEST_S
         self._cost = 0.0
@@ -309,10 +312,13 @@ class Scheduler:
         """Take in the messages that have arrived, and let other tasks run: `task` may repeat this until one sends."""
         self._poll(task)
         self._tasks[task.id] = self._tasks.pop(task.id)  # the others come first
-        if any(self._can_go_on(other) for other in self._tasks.values() if other is not task):
+        others = [other.id for other in self._tasks.values() if other is not task and self._can_go_on(other)]
+        self._looks = self._looks + 1 if self._has_to_settle() else 0
+        if self._looks > (MOST_LOOKS if others else 0):  # all of them may poll for a task that has stopped
+            self._looks = 0
+            self._polling.update([task.id, *others])
             task.thread.pause()
-        elif self._has_to_settle():
-            self._polling.add(task.id)
+        elif others:
             task.thread.pause()
 
     def _has_to_settle(self) -> bool:
@@ -334,6 +340,7 @@ class Scheduler:
 
     def before_step(self, task: Runnable) -> None:
         """Stop before a step, if a boundary is due."""
+        self._looks = 0
         if not self._was_boundary_wanted and self._messenger.needs_boundary():
             self._was_boundary_wanted = True
             if self._index:

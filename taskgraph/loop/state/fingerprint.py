@@ -6,6 +6,7 @@ user gets an error with its name, and not a wrong result.
 
 from __future__ import annotations
 
+import pickle
 import re
 from collections.abc import Container, Mapping
 from typing import Any
@@ -13,6 +14,7 @@ from weakref import ProxyTypes
 
 import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
@@ -61,7 +63,7 @@ def fingerprint(
         if path.endswith(BASE) or (not shared and is_whole(value)):
             continue
         if isinstance(value, np.ndarray):
-            content = checksum(value) if arrays is None else arrays.get(id(value), 0)
+            content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
             found[path] = content ^ offset_of(value)
         elif arrays is not None or not kind.has_hidden_state:
             found[path] = _checksum_of(value, kind, shared)
@@ -75,6 +77,13 @@ def fingerprint(
 class _WalkWithoutCaches(Walk):
     def _attributes_of(self, value: object) -> dict[str, object]:
         return attributes_without_caches(value)
+
+
+def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
+    """Return a checksum of an array, without the objects that it refers to: their addresses differ after a restart."""
+    if shared or array.dtype != object:
+        return checksum(array)
+    return checksum([one if isinstance(one, ATOMS) else checksum_of_atoms((one,)) for one in np.asarray(array).flat])
 
 
 def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
@@ -123,7 +132,11 @@ def checksum(value: Any) -> int:
         lead = repr((value.shape, value.dtype.str)).encode()
         flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
         return xxhash.xxh3_64_intdigest(lead) ^ (xxhash.xxh3_64_intdigest(flat.data) if flat.size else 0)
-    text = repr(value)
+    try:
+        text = repr(value)
+    except ValueError:  # Python refuses to print an integer of more than 4300 digits
+        is_sequence = isinstance(value, list | tuple)
+        text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
     if "<code object " in text:
         text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
     return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
