@@ -50,7 +50,7 @@ def test_another_call_is_a_difference():
     assert differences([(Transcript.send, 1)], [(Transcript.receive, 1)]) == ["makes other calls of comm"]
 
 
-@pytest.mark.parametrize("received", [(1, 2), (object(), object()), ([*range(99), 1], [*range(99), 2])])
+@pytest.mark.parametrize("received", [(1, 2), (object(), object()), ([*range(2000), 1], [*range(2000), 2])])
 def test_a_task_that_may_have_received_another_value_may_send_another(received):
     first, second = ([(Transcript.receive, value), (Transcript.send, at)] for at, value in enumerate(received))
     assert not differences(first, second)
@@ -72,11 +72,28 @@ def test_variables_are_compared_where_a_failure_has_stopped_the_task_and_only_th
     assert transcript.step(lambda: {"w": 1, "best": 3, "new": 4}) == "has another value in best"
 
 
-def test_the_checksum_of_a_long_array_depends_on_its_inner_columns_and_not_on_its_layout():
-    field = np.zeros((1024, 1024))
-    before = sample(field)
-    field[:, 1:-1] = np.arange(1022)
-    assert before != sample(field) == sample(np.asfortranarray(field))
+@pytest.mark.parametrize("shape", [(1024, 3), (5000, 5), (4096, 16)])
+def test_the_checksum_of_a_long_array_depends_on_each_column_and_not_on_its_layout(shape):
+    points = np.zeros(shape)
+    for column in points.T:
+        before = sample(points)
+        column[:] = 1
+        assert before != sample(points) == sample(np.asfortranarray(points))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda last: dict(enumerate([0] * 200 + [last])), lambda last: np.array([None, last]), lambda n: 10**5000 + n],
+)
+def test_the_checksum_of_a_container_depends_on_its_last_item(make):
+    assert sample(make(1)) != sample(make(2))
+
+
+def test_a_checksum_calls_no_method_of_the_program():
+    class Deck(list):
+        __iter__ = __len__ = __repr__ = pytest.fail
+
+    assert sample(Deck([1, 2])) == sample([1, 2])
 
 
 def test_a_list_that_contains_itself_has_a_checksum():
@@ -116,6 +133,6 @@ def test_of_tasks_that_send_nothing_the_variable_is_named(mpirun, tmp_path):
     assert warnings and all("has another value in total in line" in line for line in warnings)
 
 
-@pytest.mark.parametrize("name", ["any_source", "border_of_halo"])
-def test_what_mpi_leaves_undefined_is_no_difference(mpirun, tmp_path, name):
+@pytest.mark.parametrize("name", ["any_source", "border_of_halo", "addresses"])
+def test_what_no_run_defines_is_no_difference(mpirun, tmp_path, name):
     assert not survive(mpirun, tmp_path, name)

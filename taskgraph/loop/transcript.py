@@ -14,11 +14,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from itertools import islice
-from typing import NamedTuple
+from itertools import chain, count, islice
+from math import gcd
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
 from taskgraph.loop.state.fingerprint import checksum
@@ -27,15 +30,18 @@ from taskgraph.loop.state.tensors import arrays_of
 MOST_ENTRIES = 32
 """A transcript ends after so many entries. While it lasts, the calls of `comm` take their slow way."""
 MOST_PARTS = 64
-"""So many parts of a value count for its checksum, such as the items of a list."""
+"""So many arrays and containers within a value count for its checksum."""
 MOST_ELEMENTS = 1024
-"""About so many elements of a longer array count for its checksum."""
+"""About so many elements of a longer array or container count."""
 MOST_NAMES = 5
 """So many of the variables that differ are named."""
 
 Variables = Mapping[str, object]
 """A checksum of each variable of a loop, by name."""
 
+_PRINTED = frozenset({type(None), bool, int, float, complex, np.bool_})
+_THE_REST = object()
+"""Stands for the items of a long container that do not count."""
 _PADDED = "VgG"
 """Structures and long doubles. Their elements may have unused bytes."""
 
@@ -132,39 +138,48 @@ class Transcript:
 def sample(value: object) -> tuple[int, bool]:
     """Return a checksum of the numbers, text and arrays in a value, and whether the value contains nothing else.
 
-    The time does not depend on the length of a list or an array.
+    This calls no method of the program's own classes, which might change something.
     """
     found: list[object] = []
-    parts = [value]
+    parts: list[Any] = [value]
     is_whole = True
     for part in islice(parts, MOST_PARTS):
         if type(part) is np.ndarray and not part.dtype.hasobject and part.dtype.char not in _PADDED:
-            stride = part.size // MOST_ELEMENTS | 1  # odd, or it might find only the first column of a grid
-            found += part.shape, checksum(part.flat[::stride])
-        elif isinstance(part, str | bytes):
-            found += len(part), part[:MOST_ELEMENTS]
-        elif isinstance(part, int):
-            found.append(hash(part))  # Python refuses to print very long integers
-        elif part is None or isinstance(part, float | complex | np.number | np.bool_):
+            found += part.shape, checksum(_some_of(part))
+        elif type(part) in _PRINTED or isinstance(part, np.number):
             found.append(part)
-        elif (inner := _parts_of(part)) is not None:
-            found.append(len(inner))
-            parts += inner
-        else:
+        elif type(part) in (str, bytes):
+            found += len(part), part[:MOST_ELEMENTS]
+        elif (inner := _parts_of(part)) is None:
             is_whole = False
+        elif number := checksum_of_atoms(inner):
+            found.append(number)
+        else:
+            found.append(len(inner))
+            parts += inner[:MOST_PARTS]
     return checksum(found), is_whole and len(parts) <= MOST_PARTS
 
 
-def _parts_of(value: object) -> list[object] | None:
+def _some_of(array: NDArray[Any]) -> Any:
+    """Return elements from all over an array. A stride with a factor of the size might miss a column."""
+    stride = next(one for one in count(array.size // MOST_ELEMENTS or 1) if gcd(one, array.size) == 1)
+    return array.flat[::stride]
+
+
+def _parts_of(value: Any) -> list[Any] | None:
     """Return the first parts of a container, or None for an object of another type."""
-    if isinstance(value, list | tuple):
-        return list(islice(value, MOST_PARTS))
-    if isinstance(value, dict):
-        return list(islice(value.items(), MOST_PARTS))
-    if isinstance(value, TaskMessage):
+    cls = type(value)
+    for base in (list, tuple, dict):
+        if issubclass(cls, base):
+            parts = chain.from_iterable(dict.items(value)) if base is dict else base.__iter__(value)
+            first = list(islice(parts, MOST_ELEMENTS))
+            return [first, _THE_REST] if any(True for _ in parts) else first
+    if cls is np.ndarray and value.dtype == object:
+        return list(_some_of(value))
+    if cls is TaskMessage:
         return [value.source, value.tag, value.value]
-    if isinstance(value, Placeholder):
+    if cls is Placeholder:
         return []
-    if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
-        return [*arrays_of(value)]
+    if cls is getattr(sys.modules.get("torch"), "Tensor", None):
+        return arrays_of(value)
     return None

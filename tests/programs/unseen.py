@@ -13,6 +13,12 @@ import numpy as np
 
 import taskgraph as tg
 
+AGENTS = []
+
+
+class Agent:
+    pass
+
 
 def unseen():
     return int.from_bytes(os.urandom(6))
@@ -45,6 +51,11 @@ def halo(comm):
 
 def alone(comm):
     return unseen()
+
+
+def addresses(comm):
+    comm.agents = np.array([Agent(), Agent()])
+    AGENTS.append(comm.agents)  # so that the next ones have other addresses
 
 
 def border_of_halo(comm):
