@@ -54,6 +54,7 @@ def alone(comm):
 
 
 def addresses(comm):
+    """Keep an array of objects, whose addresses differ after a restart."""
     comm.agents = np.array([Agent(), Agent()])
     AGENTS.append(comm.agents)  # so that the next ones have other addresses
 
@@ -65,7 +66,7 @@ def border_of_halo(comm):
 
 
 def any_source(comm):
-    """Task 2 sends a value before task 1 does, and after it once task 1 has died."""
+    """Before the death the value of task 2 arrives first. After the death that of task 1 does."""
     if comm.rank:
         comm.recv(source=0)
         time.sleep(0.1 * (comm.rank == (2 if has_died() else 1)))
@@ -85,7 +86,7 @@ def program(comm):
         time.sleep(0.03 if step <= last or has_died() else 0.5)  # the others shall not end before the death
         total += globals()[sys.argv[3]](comm) or 0
         if comm.rank == 1 and step == last and not has_died():
-            time.sleep(0.15)
+            time.sleep(0.15)  # the others shall have run a step since the boundary
             Path(sys.argv[1]).touch()
             os.kill(os.getpid(), signal.SIGKILL)
     comm.gather(bool(total))

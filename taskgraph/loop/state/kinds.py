@@ -666,8 +666,8 @@ def kind_of(value: object) -> Kind | None:
 def is_filled_once(cls: type) -> bool:
     """Return whether the `__setstate__` of a compiled class is only made for new objects.
 
-    That of pybind11 and nanobind is a constructor, and that of Boost completes one. One in Rust or C may add to what an
-    object contains.
+    With pybind11, nanobind and Boost this method constructs the object. In other compiled libraries it may add to the
+    old content instead of replacing it.
     """
     method = inspect.getattr_static(cls, "__setstate__", None)
     if not isinstance(method, types.MethodDescriptorType):
