@@ -21,6 +21,8 @@ from taskgraph.backends.etcd_access import EtcdAccess
 from taskgraph.backends.etcd_server import find_etcd
 
 LIMIT_S = 30.0
+DEFAULT_LIMITS = ("--max-txn-ops", "128", "--max-request-bytes", str(1536 << 10))
+"""Those of an etcd without flags. A job starts its own with higher ones; of two flags the last one counts."""
 _numbers = itertools.count()
 
 
@@ -65,7 +67,7 @@ class UsersEtcd:
         self.stop()
         url = f"http://{self.endpoint}"
         flags = ["--listen-client-urls", url, "--advertise-client-urls", url, "--unsafe-no-fsync"]
-        command = [str(find_etcd()), *etcd_server._flags(self.directory, "unix:"), *flags]  # of two the last one counts
+        command = [str(find_etcd()), *etcd_server._flags(self.directory, "unix:"), *DEFAULT_LIMITS, *flags]
         with open(self.directory / "etcd.log", "ab") as output:
             child = subprocess.Popen(command, stdout=output, stderr=output, cwd=self.directory)
         wait_until_serving(url)

@@ -10,6 +10,7 @@ import logging
 import math
 import re
 import threading
+import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -31,6 +32,7 @@ from taskgraph.protocol.etcd_keys import HOSTS, RUN, is_put_back
 log = logging.getLogger(__name__)
 
 _MOST_OPERATIONS = 128  # etcd's default limit for one transaction (--max-txn-ops)
+_MOST_ABSENCES = 32  # that limit covers comparisons too, and they leave less of it to nested transactions
 
 
 class EtcdCoordinator:
@@ -49,6 +51,7 @@ class EtcdCoordinator:
 
     def __init__(self, access: EtcdAccess, job: str, attempt_id: str | None = None) -> None:
         self._job = job
+        self._endpoints, self._timeout_s = access.endpoints, access.timeout_s
         self._attempt_id = attempt_id
         self._prefix = f"/taskgraph/{job}/".encode()
         self._channel = EtcdChannel(access, self._prefix)
@@ -150,17 +153,53 @@ class EtcdCoordinator:
         tuple[bool, bool]
             Whether the operations were executed, and whether an earlier attempt may have been executed too.
         """
-        rpc = self._rpc
-        keys = map(self._full, absent)
+        keys = [self._full(key) for key in absent]
+        if len(keys) > _MOST_ABSENCES:
+            return self._transact_after_reading(operations, keys, must_last=must_last)
         absences = [self._is_absent(key, _end_of(key) if key.endswith(b"/") else b"") for key in keys]
-        compare = [self._run_is_ours(), *absences]
+        answer = self._execute_if(absences, operations, must_last=must_last)
+        return bool(answer.message.succeeded), answer.repeated
+
+    def _transact_after_reading(
+        self, operations: Sequence[Any], absent: Sequence[bytes], *, must_last: bool
+    ) -> tuple[bool, bool]:
+        """Do the same as `_transact` with more absent keys than etcd compares, as when a large host is lost.
+
+        This process looks for the keys itself. The transaction then only compares that no key was created in their
+        directories since that read. If another key was, the two steps are repeated.
+        """
+        rpc, repeated = self._rpc, False
+        directories = sorted({key[: key.rindex(b"/") + 1] for key in absent})
+        if len(directories) > _MOST_ABSENCES:
+            directories = [self._prefix]
+        ranges = [{"key": directory, "range_end": _end_of(directory)} for directory in directories]
+        reads = [rpc.RequestOp(request_range=rpc.RangeRequest(**keys, keys_only=True)) for keys in ranges]
+        single, below = set(absent), tuple(key for key in absent if key.endswith(b"/"))
+        deadline, pauses = time.monotonic() + self._timeout_s, pauses_between_attempts()
+        while time.monotonic() < deadline:
+            read = self._execute_if([], reads, must_last=False).message
+            found = [kv.key for response in read.responses for kv in response.response_range.kvs]
+            if any(key in single or key.startswith(below) for key in found):
+                return False, repeated
+            older = {"target": rpc.Compare.CREATE, "result": rpc.Compare.LESS}
+            unchanged = [rpc.Compare(**keys, **older, create_revision=read.header.revision + 1) for keys in ranges]
+            answer = self._execute_if(unchanged, operations, must_last=must_last)
+            repeated = repeated or answer.repeated
+            if answer.message.succeeded:
+                return True, repeated
+            self._channel.pause(next(pauses))
+        raise CoordinatorUnreachable(self._endpoints, self._timeout_s, "other processes keep creating keys")
+
+    def _execute_if(self, conditions: Sequence[Any], operations: Sequence[Any], *, must_last: bool) -> Answer:
+        """Execute one transaction if the conditions hold. Raises RunReplaced or RunWiped if the run is not current."""
+        rpc = self._rpc
+        compare = [self._run_is_ours(), *conditions]
         look = rpc.RequestOp(request_range=rpc.RangeRequest(key=self._full(RUN)))
         request = rpc.TxnRequest(compare=compare, success=self._grouped(operations, len(compare)), failure=[look])
         answer = self._call("KV.Txn", request, must_last=must_last)
-        if answer.message.succeeded:
-            return True, answer.repeated
-        self._check_run(answer.message.responses[0].response_range.kvs)
-        return False, answer.repeated
+        if not answer.message.succeeded:
+            self._check_run(answer.message.responses[0].response_range.kvs)
+        return answer
 
     def _call(self, method: str, request: Any, *, must_last: bool = True) -> Answer:
         """Call a method that writes, and record in `full` whether etcd has run out of space."""

@@ -14,6 +14,8 @@ import pytest
 
 from taskgraph.backends.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
 from taskgraph.errors import CoordinatorError, RunReplaced, RunWiped, UsageError
+from taskgraph.protocol.etcd_keys import declare_dead
+from taskgraph.protocol.tombstone import Evidence, Tombstone
 
 LIMIT_S = 20.0
 
@@ -100,6 +102,48 @@ class CoordinatorContract(ABC):
         assert claimed.read("dead/") == entries
         assert not claimed.write(dict.fromkeys(entries, b""), absent=["dead/0"])
         assert claimed.read("dead/") == entries
+
+    @pytest.mark.parametrize("ranks", [32, 127, 128, 384])
+    def test_all_ranks_of_a_large_host_are_declared_dead_at_once(self, claimed: Coordinator, ranks: int) -> None:
+        lost = declare_dead(Tombstone(tuple(range(10_000, 10_000 + ranks)), Evidence.LEASE, "n1"), ("n2",))
+        assert claimed.write({"dead/1": b"", "dead/100001": b"", "hosts/n20": b""})
+        assert claimed.write(lost.entries, absent=lost.absent)
+        assert claimed.read("dead/") == {"dead/1": b"", "dead/100001": b"", **lost.entries}
+        assert not claimed.write(lost.entries, absent=lost.absent)
+
+    @pytest.mark.parametrize("present", ["dead/0", "dead/199", "hosts/n2", "status", "gen/3/decision"])
+    def test_one_key_among_hundreds_prevents_a_write(self, claimed: Coordinator, present: str) -> None:
+        entries = {f"dead/{rank}": b"late" for rank in range(200)}
+        assert claimed.write({present: b"first"})
+        assert not claimed.write(entries, absent=[*entries, "hosts/n2", "status", "gen/3/decision"])
+        assert b"late" not in claimed.read().values()
+
+    def test_of_large_writes_at_once_only_those_that_overlap_exclude_each_other(
+        self, connect: Connect, claimed: Coordinator
+    ) -> None:
+        writers = [connect("first") for _ in range(6)]
+        together, won = threading.Barrier(len(writers)), []
+
+        def write(number: int) -> None:
+            entries = {f"dead/{200 * (number // 2) + rank}": str(number).encode() for rank in range(200)}
+            writers[number].read()  # it connects
+            together.wait(LIMIT_S)
+            if writers[number].write(entries, absent=list(entries)):
+                won.append(number)
+
+        threads = [threading.Thread(target=write, args=(number,)) for number in range(len(writers))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(LIMIT_S)
+        assert sorted(number // 2 for number in won) == [0, 1, 2]
+        assert sorted(map(int, claimed.read("dead/").values())) == sorted(200 * won)
+
+    def test_a_large_write_of_a_replaced_run_is_refused(self, connect: Connect, claimed: Coordinator) -> None:
+        entries = {f"dead/{rank}": b"" for rank in range(200)}
+        connect(None).claim("second")
+        with pytest.raises(RunReplaced):
+            claimed.write(entries, absent=list(entries))
 
     # The run.
 
