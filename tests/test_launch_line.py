@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from taskgraph import __version__
+from taskgraph.backends import slurm
+from taskgraph.backends.cores import count_cores
 from taskgraph.backends.mpi_version import Mpi, built_with
 from taskgraph.backends.mpirun import Launcher, Where, find_launcher, launch_line
 from taskgraph.backends.slurm import expand_counts
@@ -194,3 +198,50 @@ def test_without_a_driver_the_message_says_what_to_write():
     done = CliRunner().invoke(main, ["run", "-n", "3"])
     assert done.exit_code != 0
     assert "name a Python file" in done.output
+
+
+def test_the_command_tells_its_version():
+    assert CliRunner().invoke(main, ["--version"]).output == f"taskgraph {__version__}\n"
+
+
+def test_the_threads_of_a_core_count_once(tmp_path):
+    for cpu, threads in enumerate(["0,2", "1,3", "0,2", "1,3"]):
+        (tmp_path / f"cpu{cpu}" / "topology").mkdir(parents=True)
+        (tmp_path / f"cpu{cpu}" / "topology" / "thread_siblings_list").write_text(f"{threads}\n")
+    assert [count_cores(cpus, tmp_path) for cpus in ([0, 1, 2, 3], [0, 2], [2, 3], [0, 2, 8, 9])] == [2, 1, 2, 3]
+
+
+def launched(*words: str, before: tuple[str, ...] = (), **environ: str) -> list[str]:
+    """Return the CPUs that each rank may use."""
+    shows = ["grep", "Cpus_allowed_list", "/proc/self/status"]
+    command = [*before, sys.executable, "-m", "taskgraph", "run", *words, "--", *shows]
+    done = subprocess.run(command, env=os.environ | environ, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done
+    return done.stdout.split()[1::2]
+
+
+def test_ranks_start_though_the_launcher_counts_fewer_cores_than_there_are_threads():
+    assert len(launched("-n", "2", HWLOC_SYNTHETIC="pack:1 numa:1 core:1 pu:2", HWLOC_THISSYSTEM="1")) == 2
+
+
+def test_a_job_under_taskset_has_a_rank_for_each_of_its_cores_and_stays_there():
+    last = str(max(os.sched_getaffinity(0)))
+    assert launched(before=("taskset", "-c", last)) == [last]
+
+
+@pytest.mark.parametrize(
+    ("array", "job"), [({}, "40"), ({"SLURM_ARRAY_JOB_ID": "40", "SLURM_ARRAY_TASK_ID": "3"}, "40_3")]
+)
+def test_slurm_is_asked_about_one_task_of_an_array_and_queues_only_that_again(tmp_path, array, job):
+    """The last task that starts has the id of the whole array."""
+    scontrol = tmp_path / "scontrol"
+    scontrol.write_text(
+        f'#!/bin/sh\necho "$*" >> {tmp_path}/asked\n'
+        'case "$*" in *hostnames*) echo n2;; *) echo JobState=RUNNING Requeue=1 BatchHost=n1 NodeList=n2;; esac\n'
+    )
+    scontrol.chmod(0o755)
+    environ = {"PATH": str(tmp_path), "SLURM_JOB_ID": "40", "SLURM_JOB_NODELIST": "n2", **array}
+    assert slurm.allocation(environ).job == job
+    assert slurm.requeue_deserted(environ)
+    asked = {line for line in (tmp_path / "asked").read_text().splitlines() if "hostnames" not in line}
+    assert asked == {f"-o show job {job}", f"requeue {job}"}

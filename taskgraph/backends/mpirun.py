@@ -28,6 +28,9 @@ _KEEP_SILENT_HOSTS = ("--prtemca", "oob_tcp_keepalive_time", str(30 * 24 * 3600)
 # Variables in which a batch system or a user lists hosts for Open MPI.
 _NAMES_HOSTS = re.compile(r"PBS_NODEFILE|LSB_\w+|PE_HOSTFILE|(PRTE|OMPI)_MCA_\w*(host|rank)file")
 
+# Options with which the user says where ranks run.
+_PLACES_RANKS = re.compile(r"oversubscribe|map-by|host|rankfile", re.IGNORECASE)
+
 # Variables of the user's environment that a job needs on every host. Open MPI forwards only those named with -x.
 _PASSED_ON = re.compile(r"TASKGRAPH_\w+|PYTHON\w+|(OMP|OPENBLAS|MKL|NUMEXPR)_NUM_THREADS|VIRTUAL_ENV")
 
@@ -115,7 +118,9 @@ class Where:
     ranks
         Number of ranks.
     cores
-        Number of cores of each host.
+        Number of cores of each host. The hardware threads of a core count once.
+    is_confined
+        True if the job may use only some CPUs of this machine, as under ``taskset``.
     oversubscribed
         True if some host gets more ranks than cores, even if the other numbers do not show it.
     slots
@@ -130,6 +135,7 @@ class Where:
 
     ranks: int
     cores: int
+    is_confined: bool = False
     oversubscribed: bool = False
     slots: Mapping[str, int] = field(default_factory=dict)
     hosts: int = 1
@@ -180,14 +186,16 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
     words = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     if launcher.survives_ranks and "--with-ft" not in options:
         words += ["--with-ft", "ulfm"]
-    if where.is_crowded and "bind-to" not in option_text:
-        words += ["--bind-to", "none"]
-    if _is_on_one_machine(where, options, environ) and not _chooses_components(launcher, option_text, environ):
+    is_here = _is_on_one_machine(where, options, environ)
+    if (where.is_crowded or (is_here and where.is_confined)) and "bind-to" not in option_text:
+        words += ["--bind-to", "none"]  # Open MPI would bind ranks to cores outside of the allowed ones too
+    if is_here and not _chooses_components(launcher, option_text, environ):
         # Drivers that start MPI before the job need this as an option.
         words += ["--mca", "btl", excluded_components(where.ranks)]
     if where.slots:
         words += ["--host", ",".join(f"{host}:{slots}" for host, slots in where.slots.items())]
-    elif where.is_crowded and not re.search(r"oversubscribe|map-by|host|rankfile", option_text, re.IGNORECASE):
+    elif (where.is_crowded or (is_here and not where.in_slurm)) and not _PLACES_RANKS.search(option_text):
+        # Open MPI may count fewer cores than we do. The option changes nothing if it finds enough.
         words += ["--oversubscribe"]
     if launcher.survives_ranks and where.hosts > 1:
         words += _KEEP_SILENT_HOSTS

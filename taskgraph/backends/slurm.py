@@ -26,14 +26,14 @@ class Allocation:
     Attributes
     ----------
     job
-        The Slurm job id.
+        The id of the job, as `job_id` returns it.
     slots
         Number of ranks for each host, in Slurm's order.
     cores
-        Number of cores that Slurm counts on this host.
+        Number of CPUs that Slurm counts on this host. Hardware threads may count.
     """
 
-    job: int
+    job: str
     slots: Mapping[str, int]
     cores: int
 
@@ -59,7 +59,16 @@ def allocation(environ: Mapping[str, str]) -> Allocation | None:
     counts = (counts + counts[-1:] * len(hosts))[: len(hosts)]
     cores = environ.get("SLURM_CPUS_ON_NODE", "")
     slots = dict(zip(hosts, counts, strict=True))
-    return Allocation(int(environ["SLURM_JOB_ID"]), slots, int(cores) if cores.isdigit() else max(counts))
+    return Allocation(job_id(environ), slots, int(cores) if cores.isdigit() else max(counts))
+
+
+def job_id(environ: Mapping[str, str]) -> str:
+    """Return the id by which ``scontrol`` knows this batch job, and no other.
+
+    One task of an array has the ``SLURM_JOB_ID`` of the whole array, so a task is named as ``<array>_<task>``.
+    """
+    array, task = environ.get("SLURM_ARRAY_JOB_ID", ""), environ.get("SLURM_ARRAY_TASK_ID", "")
+    return f"{array}_{task}" if array.isdigit() and task.isdigit() else environ["SLURM_JOB_ID"]
 
 
 def expand_counts(text: str) -> list[int]:
@@ -139,16 +148,16 @@ def requeue_deserted(environ: Mapping[str, str]) -> bool:
     """
     if batch_state(environ) is not BatchState.DESERTED or _fields(environ).get("Requeue") != "1":
         return False
-    requeue(int(environ["SLURM_JOB_ID"]), environ)
+    requeue(job_id(environ), environ)
     return True
 
 
 def _fields(environ: Mapping[str, str]) -> dict[str, str]:
-    output = _ask(["scontrol", "-o", "show", "job", environ["SLURM_JOB_ID"]], environ)
+    output = _ask(["scontrol", "-o", "show", "job", job_id(environ)], environ)
     return dict(field.partition("=")[::2] for field in output.split())
 
 
-def requeue(job: int, environ: Mapping[str, str]) -> None:
+def requeue(job: str, environ: Mapping[str, str]) -> None:
     """Let Slurm stop this job and queue it again.
 
     Raises
@@ -156,7 +165,7 @@ def requeue(job: int, environ: Mapping[str, str]) -> None:
     UsageError
         Slurm refuses, or does not answer.
     """
-    _ask(["scontrol", "requeue", str(job)], environ)
+    _ask(["scontrol", "requeue", job], environ)
 
 
 def _ask(command: Sequence[str], environ: Mapping[str, str]) -> str:

@@ -11,6 +11,7 @@ from taskgraph.cli.slurm import slurm
 
 
 @click.group()
+@click.version_option(package_name="taskgraph-mpi", prog_name="taskgraph", message="%(prog)s %(version)s")
 def main() -> None:
     """Run, test and inspect taskgraph jobs."""
 

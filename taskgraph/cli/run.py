@@ -11,6 +11,7 @@ from functools import cache
 import click
 
 from taskgraph.backends import slurm
+from taskgraph.backends.cores import count_cores
 from taskgraph.backends.mpi_version import built_with
 from taskgraph.backends.mpirun import Where, find_launcher, keeps_children, launch_line
 from taskgraph.cli.driver import DriverCommand
@@ -87,10 +88,13 @@ def run(
 
 def where(given: slurm.Allocation | None, ranks: int | None, attempt: int) -> Where:
     """Choose the hosts of an attempt: all hosts for the first one, later only those that answer."""
-    cores = os.cpu_count() or 1
+    cpus = os.cpu_count() or 1
     if given is None:
-        return Where(ranks=ranks or cores, cores=cores)
-    oversubscribed = given.cores > cores  # Slurm is configured with more cores than exist
+        allowed = os.sched_getaffinity(0)
+        cores = count_cores(allowed)
+        return Where(ranks=ranks or cores, cores=cores, is_confined=len(allowed) < cpus)
+    cores = count_cores(range(cpus))
+    oversubscribed = given.cores > cpus  # Slurm is configured with more CPUs than exist
     wanted = ranks or given.ranks
     live = slurm.live_hosts(tuple(given.slots), os.environ) if attempt else tuple(given.slots)
     if len(live) == len(given.slots):
