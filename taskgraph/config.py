@@ -13,10 +13,12 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, get_args
 
 from taskgraph.errors import UsageError
+from taskgraph.spelling import read_duration, read_switch
 
 Placement = Literal["buddy", "dedicated"]
 ProgressMode = Literal["auto", "bar", "lines", "off"]
@@ -27,6 +29,9 @@ Inputs: TypeAlias = tuple[tuple[str, str], ...]
 
 PREFIX = "TASKGRAPH_"
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_CHOICES = {"placement": Placement, "progress": ProgressMode, "waiting": Waiting, "resume": Resuming}
+_SWITCHES = ("rehearse", "list_state")
+_INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,10 +58,14 @@ class Config:
     protect_every: int = 1
     """Number of epochs between two snapshots of the protected state, at least 1."""
     checkpoint: str | None = None
-    """Where to write checkpoints: any URL that fsspec supports, the same place for all ranks; None: no checkpoints."""
+    """Where to write checkpoints: a path, or any URL that fsspec supports, the same place for all ranks; None: no
+    checkpoints."""
     checkpoint_every: int | Literal["auto"] = "auto"
     """Number of epochs between two checkpoints, a multiple of `protect_every`; ``"auto"``: the interval with the least
-    expected loss of time, computed from the measured cost of a checkpoint and `mtbf_s`."""
+    expected loss of time, computed from the measured cost of a checkpoint and `mtbf_s`. `from_env` takes a time, such
+    as ``"10m"``, for `checkpoint_every_s`."""
+    checkpoint_every_s: float | None = None
+    """Time between two checkpoints, in seconds, 0.1 to 1e9; None: `checkpoint_every` decides."""
     resume: Resuming = "auto"
     """``"auto"``: resume from the newest complete checkpoint of this job, if there is one and the job has not finished
     or now has more epochs; ``"require"``: resume, whichever user wrote the checkpoint, or fail if there is none;
@@ -134,8 +143,7 @@ class Config:
         self._bound("stall_timeout_s", 0, 86400)
         self._bound("mtbf_s", 1, 1e9)
         self._check_checkpoints()
-        choices = (("placement", Placement), ("progress", ProgressMode), ("waiting", Waiting), ("resume", Resuming))
-        for option, allowed in choices:
+        for option, allowed in _CHOICES.items():
             if getattr(self, option) not in get_args(allowed):
                 raise UsageError(f"{option}={getattr(self, option)!r} is not one of {', '.join(get_args(allowed))}")
         self._check_etcd()
@@ -148,7 +156,7 @@ class Config:
                 value = operator.index(value)
                 object.__setattr__(self, option, value)
         if isinstance(value, bool) or not isinstance(value, (int, float) if in_seconds else int):
-            raise UsageError(f"{option}={value!r} is not {'a number' if in_seconds else 'an integer'}")
+            raise UsageError(f"{option}={value!r} is not {_wanted(option)}")
         if not low <= value <= high:
             raise UsageError(f"{option}={value!r} is out of bounds: {low} to {high}")
 
@@ -156,7 +164,14 @@ class Config:
         if not isinstance(self.inputs, tuple):
             raise UsageError(f"inputs={self.inputs!r} is not a tuple: set it in the driver, by Job(inputs=...)")
         if self.checkpoint is not None and (not isinstance(self.checkpoint, str) or not self.checkpoint):
-            raise UsageError(f"checkpoint={self.checkpoint!r} is not a URL: give a str that fsspec supports")
+            raise UsageError(f"checkpoint={self.checkpoint!r} is not a URL: give a path, or a str that fsspec supports")
+        if self.checkpoint_every_s is not None:
+            self._bound("checkpoint_every_s", 0.1, 1e9)
+            if self.checkpoint_every != "auto":
+                raise UsageError(
+                    f"checkpoint_every={self.checkpoint_every!r} and checkpoint_every_s={self.checkpoint_every_s} both "
+                    "say when to write checkpoints: give one of them"
+                )
         if self.checkpoint_every != "auto":
             self._bound("checkpoint_every", 1, 2**31 - 1)
             if self.checkpoint_every % self.protect_every:
@@ -207,15 +222,18 @@ class Config:
             Options given in the program. None means that an option is not given.
         """
         kinds = _kinds()
-        values = {option: value for option, value in arguments.items() if value is not None}
+        values = {option: _plain(option, value) for option, value in arguments.items() if value is not None}
+        given = values.keys() | (_INTERVALS if values.keys() & _INTERVALS else set())
         for variable, text in environ.items():
             if not variable.startswith(PREFIX):
                 continue
             option = variable.removeprefix(PREFIX).lower()
             if option not in kinds or variable != variable.upper():
                 raise UsageError(f"{variable} is not an option; the options are {', '.join(_variables(kinds))}")
-            if option not in values:
-                values[option] = _parse(variable, text, kinds[option])
+            if option not in given:
+                values[option] = _parse(option, text)
+        if isinstance(values.get("checkpoint_every"), timedelta) and "checkpoint_every_s" not in values:
+            values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
         task = environ.get("SLURM_ARRAY_TASK_ID", "")
         if task and isinstance(values.get("name"), str):  # the tasks of an array run the same driver at the same time
             values["name"] = f"{values['name']}.{task}"
@@ -229,7 +247,7 @@ class Config:
 def from_environment(option: str, environ: Mapping[str, str]) -> Any:
     """Return the value that the environment has for an option; None if it has none."""
     variable = PREFIX + option.upper()
-    return _parse(variable, environ[variable], _kinds()[option]) if variable in environ else None
+    return _parse(option, environ[variable]) if variable in environ else None
 
 
 def _kinds() -> dict[str, str]:
@@ -244,15 +262,47 @@ def _endpoints(text: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
-def _parse(variable: str, text: str, kind: str) -> object:
+def _plain(option: str, value: object) -> object:
+    """Return an argument in the form that `Config` has. What is not understood stays as it is, and is refused there."""
+    if option in _SWITCHES:
+        return _parse(option, value, option) if isinstance(value, str) else value
+    if isinstance(value, os.PathLike) and _kinds().get(option, "").startswith("str"):
+        return os.fspath(value)
+    if isinstance(value, timedelta) and option.endswith("_s"):
+        return value.total_seconds()
+    if option == "progress" and isinstance(value, bool | str) and (on := read_switch(str(value))) is not None:
+        return "auto" if on else "off"
+    if not isinstance(value, str):
+        return value
+    if option.endswith("_s"):
+        return value if (seconds := read_duration(value)) is None else seconds
+    if option == "checkpoint_every" and (seconds := read_duration(value)) is not None:
+        return timedelta(seconds=min(seconds, 1e10))  # beyond its bounds, but within those of the type
+    word = value.strip().lower()
+    words = ("auto",) if option == "checkpoint_every" else get_args(_CHOICES.get(option))
+    return word if word in words else value
+
+
+def _parse(option: str, text: str, called: str | None = None) -> object:
+    """Return the value that a text stands for. An error names the variable of the option, or else `called`."""
+    kind = _kinds()[option]
+    if option in _SWITCHES:
+        if (on := read_switch(text)) is not None:
+            return int(on)
+    else:
+        value = _plain(option, text)
+        if not kind.startswith(("int", "float")) or not isinstance(value, str) or (value == "auto" and value in kind):
+            return value
     try:
-        if "auto" in kind and text == "auto":
-            return text
-        if kind.startswith("int"):
-            return int(text)
-        if kind.startswith("float"):
-            return float(text)
+        return int(text) if kind.startswith("int") else float(text)
     except ValueError:
-        wanted = "an integer" if kind.startswith("int") else "a number"
-        raise UsageError(f"{variable}={text!r} is not {wanted}") from None
-    return text
+        raise UsageError(f"{called or PREFIX + option.upper()}={text!r} is not {_wanted(option)}") from None
+
+
+def _wanted(option: str) -> str:
+    """Describe the values of a numeric option, for an error message."""
+    if option in _SWITCHES:
+        return "yes or no: write 1, yes, true or on, or 0, no, false or off"
+    if option == "checkpoint_every":
+        return "an integer, 'auto', or a time such as 10m"
+    return "a number of seconds, or a time such as 90s, 10m or 2h" if option.endswith("_s") else "an integer"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Literal, Protocol
+from datetime import timedelta
+from typing import Any, Protocol
 
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.config import Config, Placement, Resuming
@@ -48,9 +49,10 @@ class Job:
     placement
         ``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait.
     checkpoint
-        URL for checkpoints, which is also searched at the start; None: no checkpoints.
+        Directory or URL for checkpoints, which is also searched at the start; None: no checkpoints.
     checkpoint_every
-        Number of epochs between two checkpoints; ``"auto"``, the default: computed from their cost and `mtbf_s`.
+        Number of epochs between two checkpoints, or a time such as ``"10m"``; ``"auto"``, the default: computed from
+        their cost and `mtbf_s`.
     resume
         Whether to resume from the newest complete checkpoint. ``"auto"``, the default: if there is one; ``"never"``:
         start from the beginning; ``"require"``: fail if there is none. Only ``"require"`` accepts checkpoints that
@@ -81,8 +83,8 @@ class Job:
         epochs: int | None = None,
         backups: int | None = None,
         placement: Placement | None = None,
-        checkpoint: str | None = None,
-        checkpoint_every: int | Literal["auto"] | None = None,
+        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint_every: int | str | timedelta | None = None,
         resume: Resuming | None = None,
         inputs: object = None,
         seed: int | None = None,

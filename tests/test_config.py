@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import FrozenInstanceError, fields
+from datetime import timedelta
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,6 +13,8 @@ from hypothesis import strategies as st
 
 from taskgraph.config import PREFIX, Config
 from taskgraph.errors import UsageError
+from taskgraph.runtime.checkpoints.schedule import CheckpointSchedule
+from taskgraph.spelling import read_duration
 
 NEEDED = {"name": "job", "num_tasks": 4}
 
@@ -227,3 +231,71 @@ def test_integers_of_numpy_are_integers():
     for wrong in (np.float64(3), np.True_, "3"):
         with pytest.raises(UsageError, match="num_tasks=.*is not an integer"):
             Config(name="a", num_tasks=wrong)
+
+
+# ---- as people type them ----
+
+
+def both_ways(option: str, text: str) -> Config:
+    made = Config.from_env({PREFIX + option.upper(): text}, **NEEDED)
+    assert made == config(**{option: text})
+    return made
+
+
+@pytest.mark.parametrize("option", ["rehearse", "list_state"])
+def test_a_switch_takes_the_usual_words_in_any_case(option):
+    assert {getattr(both_ways(option, word), option) for word in ("1", "yes", "true", "True", "ON", " y")} == {1}
+    assert {getattr(both_ways(option, word), option) for word in ("0", "no", "false", "FALSE", "Off")} == {0}
+    with pytest.raises(UsageError, match=f"{option}='maybe' is not yes or no"):
+        config(**{option: "maybe"})
+
+
+def test_a_choice_may_have_capitals_and_progress_may_be_switched():
+    assert both_ways("resume", "Never").resume == "never"
+    assert both_ways("checkpoint_every", "AUTO").checkpoint_every == "auto"
+    assert [both_ways("progress", word).progress for word in ("ON", "no", "0", "BAR")] == ["auto", "off", "off", "bar"]
+    assert config(progress=False).progress == "off"
+
+
+@pytest.mark.parametrize("value", [False, "no", "0"])
+def test_only_the_word_never_abandons_checkpoints(value):
+    with pytest.raises(UsageError, match="is not one of auto, never, require"):
+        config(resume=value)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("90s", 90), ("10m", 600), ("2h", 7200), ("1.5 Hours", 5400), ("1d", 86400), ("1500ms", 1.5)]
+)
+def test_a_time_may_have_a_unit(text, seconds):
+    assert both_ways("mtbf_s", text).mtbf_s == seconds == config(mtbf_s=timedelta(seconds=seconds)).mtbf_s
+
+
+@given(st.integers(0, 999), st.integers(0, 99), st.integers(0, 99), st.sampled_from(["", " "]))
+def test_the_parts_of_a_time_add_up(hours, minutes, seconds, gap):
+    assert read_duration(f"{hours}h{gap}{minutes}min{gap}{seconds}s") == 3600 * hours + 60 * minutes + seconds
+
+
+@pytest.mark.parametrize("text", ["", "m", "10x", "-5m", "1h30", "1,5h", "10m!", "1.2.3s", "1e3s"])
+def test_what_is_no_time_is_refused_with_examples(text):
+    with pytest.raises(UsageError, match="is not a number of seconds, or a time such as 90s, 10m or 2h"):
+        Config.from_env({"TASKGRAPH_MTBF_S": text}, **NEEDED)
+
+
+def test_a_time_between_checkpoints_sets_their_schedule():
+    made = both_ways("checkpoint_every", "10m")
+    assert made == config(checkpoint_every_s=600) == config(checkpoint_every=timedelta(minutes=10))
+    schedule = CheckpointSchedule(made, lambda: 103.0)
+    schedule.completed(began=100.0)
+    assert schedule.due == 700.0
+
+
+def test_an_interval_in_the_program_wins_over_one_of_the_other_kind_in_the_environment():
+    for variables, value in (({"TASKGRAPH_CHECKPOINT_EVERY": "5"}, "1h"), ({"TASKGRAPH_CHECKPOINT_EVERY_S": "9"}, 5)):
+        assert Config.from_env(variables, **NEEDED, checkpoint_every=value) == config(checkpoint_every=value)
+    with pytest.raises(UsageError, match="give one of them"):
+        config(checkpoint_every=5, checkpoint_every_s=9)
+
+
+def test_a_file_or_directory_may_be_a_path():
+    made = config(checkpoint=Path("/scratch/me"), etcd="a:1", etcd_ca=Path(__file__))
+    assert (made.checkpoint, made.etcd_ca) == ("/scratch/me", __file__)

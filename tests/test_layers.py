@@ -14,7 +14,7 @@ PACKAGE = ROOT / "taskgraph"
 
 # The lowest first. What shares a line is one layer: its modules may import each other, but never in a circle.
 LAYERS = (
-    ("ids", "errors", "config", "trace"),
+    ("ids", "errors", "spelling", "config", "trace"),
     ("program",),
     ("protocol",),
     ("_native",),

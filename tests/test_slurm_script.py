@@ -72,3 +72,9 @@ def test_a_loop_program_without_a_name_finds_its_checkpoints(tmp_path: Path):
 @pytest.mark.parametrize("words", [["--hosts", "0", "d.py"], ["--time", "soon", "d.py"], ["--hosts", "2"]])
 def test_what_makes_no_sense_is_refused(words):
     assert CliRunner().invoke(main, ["slurm", "script", *words]).exit_code != 0
+
+
+def test_times_may_have_units():
+    text = written("--time", "1d2h30m", "--warn", "10m", "driver.py")
+    assert "--time=26:30:00\n" in text
+    assert "--signal=B:USR1@600 " in text

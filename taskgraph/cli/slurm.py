@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import sys
@@ -10,6 +11,7 @@ from collections.abc import Sequence
 import click
 
 from taskgraph.cli.driver import DriverCommand
+from taskgraph.spelling import read_duration
 
 _TIME = re.compile(r"\d+|(\d+-)?\d+(:\d+){0,2}")
 
@@ -41,9 +43,19 @@ def slurm() -> None:
 
 
 def _check_time(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    if seconds := read_duration(value):
+        minutes, rest = divmod(math.ceil(seconds), 60)
+        return f"{minutes // 60}:{minutes % 60:02}:{rest:02}"
     if not _TIME.fullmatch(value):
-        raise click.BadParameter(f"{value!r} is not a time limit for Slurm: write minutes, or 1-12:00:00")
+        raise click.BadParameter(f"{value!r} is not a time limit for Slurm: write minutes, 2h, or 1-12:00:00")
     return value
+
+
+def _check_warning(ctx: click.Context, param: click.Parameter, value: str) -> int:
+    seconds = read_duration(value) or read_duration(f"{value}s")
+    if seconds is None or seconds < 5:
+        raise click.BadParameter(f"{value!r} is not a time of at least 5 s: write seconds, or such as 10m")
+    return math.ceil(seconds)
 
 
 def _job_name(driver: str) -> str:
@@ -69,10 +81,10 @@ def _job_name(driver: str) -> str:
 @click.option("--time", default="1:00:00", show_default=True, callback=_check_time, help="Time limit.")
 @click.option(
     "--warn",
-    default=120,
+    default="120",
     show_default=True,
-    type=click.IntRange(5),
-    help="Seconds before the time limit at which the job starts to write a checkpoint.",
+    callback=_check_warning,
+    help="How long before the time limit the job starts to write a checkpoint: seconds, at least 5, or such as 10m.",
 )
 @click.option("--partition", help="Slurm partition to submit to.")
 @click.option("--checkpoint", help="URL of the checkpoints. All hosts must reach it.")

@@ -49,7 +49,8 @@ class CheckpointSchedule:
 
     def begin(self) -> None:
         """Schedule the first checkpoint of a generation."""
-        self.due = self._clock() + (FIRST_S if self.cost_s is None else self._interval_s(self.cost_s))
+        first_s = min(FIRST_S, self._config.checkpoint_every_s or FIRST_S)
+        self.due = self._clock() + (first_s if self.cost_s is None else self._interval_s(self.cost_s))
 
     def completed(self, began: float) -> None:
         """Schedule the next checkpoint after a complete one, which was begun at this time."""
@@ -58,6 +59,8 @@ class CheckpointSchedule:
         self.failures = 0
 
     def _interval_s(self, cost_s: float) -> float:
+        if self._config.checkpoint_every_s is not None:
+            return self._config.checkpoint_every_s
         return interval_s(cost_s, self._config.mtbf_s) if self._config.checkpoint_every == "auto" else 0.0
 
     def failed(self, boundary: Epoch | None, why: object, newest: Name | None, *, stops: bool) -> None:
