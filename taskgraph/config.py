@@ -66,6 +66,8 @@ class Config:
     as ``"10m"``, for `checkpoint_every_s`."""
     checkpoint_every_s: float | None = None
     """Time between two checkpoints, in seconds, 0.1 to 1e9; None: `checkpoint_every` decides."""
+    checkpoint_timeout_s: float = 60.0
+    """How long to try again when the store fails while the job starts or reads a checkpoint, in seconds, 0 to 86400."""
     resume: Resuming = "auto"
     """``"auto"``: resume from the newest complete checkpoint of this job, if there is one and the job has not finished
     or now has more epochs; ``"require"``: resume, whichever user wrote the checkpoint, or fail if there is none;
@@ -142,6 +144,7 @@ class Config:
         self._bound("etcd_lost_after_s", 1, 86400)
         self._bound("stall_timeout_s", 0, 86400)
         self._bound("mtbf_s", 1, 1e9)
+        self._bound("checkpoint_timeout_s", 0, 86400)
         self._check_checkpoints()
         for option, allowed in _CHOICES.items():
             if getattr(self, option) not in get_args(allowed):

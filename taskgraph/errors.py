@@ -13,6 +13,8 @@
     │   ├── RunReplaced         another run with this job name owns the keys now
     │   └── RunWiped            the keys of this run are gone: etcd lost its data
     └── CheckpointError         a checkpoint cannot be written or read now; a healthy job continues
+        ├── CheckpointUnavailable   the store has failed, and may work again: try again
+        ├── CheckpointTooNew    only a later version can read this checkpoint
         └── CheckpointDamaged   this checkpoint can never be read: the one before it is used
 
     EpochAborted (BaseException)    unwinds user code; internal, only the worker catches it
@@ -120,6 +122,14 @@ class RunWiped(CoordinatorError):
 
 class CheckpointError(TaskgraphError):
     """The storage for checkpoints failed, or no checkpoint is usable."""
+
+
+class CheckpointUnavailable(CheckpointError):
+    """The store has failed, or has not answered, in a way that may pass. This says nothing about its checkpoints."""
+
+
+class CheckpointTooNew(CheckpointError):
+    """A checkpoint has a format that this version does not know."""
 
 
 class CheckpointDamaged(CheckpointError):

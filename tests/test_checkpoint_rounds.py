@@ -314,7 +314,7 @@ def test_the_final_state_is_kept_and_the_end_of_the_job_is_noted(there):
     assert there.complete() == [5, 7]
     assert [there.recalled(7, rank) for rank in range(RANKS)] == [([7, 0, 7], 7), ([7, 1, 7], 7)]
     assert there.store.finished() == {RUN}
-    assert candidates(there.store, there.config) == []
+    assert candidates(there.store, there.config).manifests == ()
 
 
 def test_where_a_rank_does_not_write_the_job_ends_all_the_same(there, monkeypatch, caplog):
@@ -469,7 +469,7 @@ def test_at_the_start_only_whole_checkpoints_of_this_job_are_tried(there, caplog
     damaged = make(there.store, state, Name(15, OTHER, 0), origin=OTHER)
     manifest = Path(there.config.checkpoint, "job", str(damaged.name), "manifest")
     manifest.write_bytes(manifest.read_bytes()[:-1])
-    assert candidates(there.store, there.config) == [old]
+    assert candidates(there.store, there.config).manifests == (old,)
     said = [record.getMessage() for record in caplog.records]
     assert [text.split()[1] for text in said] == [f"20.{OTHER}.0", str(damaged.name)]
     assert "it was not completed" in said[0]
@@ -480,7 +480,7 @@ def test_another_number_of_tasks_is_refused_and_beginning_afresh_is_not(there):
     with pytest.raises(UsageError, match=f"num_tasks is {RANKS} and was {RANKS + 1}"):
         candidates(there.store, there.config)
     never = Config(name="job", num_tasks=RANKS, checkpoint=there.config.checkpoint, resume="never")
-    assert candidates(there.store, never) == []
+    assert candidates(there.store, never).manifests == ()
 
 
 def test_what_was_begun_afresh_and_launched_again_goes_on_from_its_own(there):
@@ -488,9 +488,9 @@ def test_what_was_begun_afresh_and_launched_again_goes_on_from_its_own(there):
     own = make(there.store, state, Name(10, "001" + RUN[3:], 0), number=5)
     make(there.store, state, Name(20, OTHER, 0), origin=OTHER)
     never = Config(name="job", num_tasks=RANKS, checkpoint=there.config.checkpoint, resume="never")
-    assert candidates(there.store, never, "002" + RUN[3:]) == [own]
+    assert candidates(there.store, never, "002" + RUN[3:]).manifests == (own,)
     make(there.store, state, Name(30, "f" * 16, 0), origin="f" * 16, number=6)  # somebody came in between
-    assert candidates(there.store, there.config, "002" + RUN[3:]) == [own]
+    assert candidates(there.store, there.config, "002" + RUN[3:]).manifests == (own,)
 
 
 def test_a_fault_of_ours_while_the_job_is_to_stop_does_not_keep_it_from_going_on(there, monkeypatch, caplog):

@@ -17,9 +17,10 @@ import pytest
 import taskgraph as tg
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.cli.main import main
+from taskgraph.errors import CheckpointDamaged
 from taskgraph.protocol.single_run import Heartbeat
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter, first_heartbeat
-from tests.test_checkpoint_single_process import EPOCHS, Failed, complete, job
+from tests.test_checkpoint_single_process import EPOCHS, complete, job
 
 PROGRAM = """
 import os, sys, time
@@ -128,7 +129,7 @@ def test_what_another_user_has_written_is_gone_on_from_only_where_that_is_asked_
     for run in store.heartbeats():  # else it would be watched for some seconds, as processes of others may be hidden
         store.remove_heartbeat(run)
     newest = complete(shared)[-1]
-    with pytest.raises(Failed):
+    with pytest.raises(CheckpointDamaged, match="it belongs to user nobody.*set resume='require'"):
         job(shared, 1, checkpoint_every=4).start()
     assert re.search(rf"checkpoint {newest}\.\S+ of job 'alone' .* is not used: it belongs to user nobody", caplog.text)
     assert "goes on" not in capfd.readouterr().err

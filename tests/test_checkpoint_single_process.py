@@ -136,16 +136,6 @@ def test_a_damaged_checkpoint_is_passed_over(tmp_path, right, capfd):
     assert right == RESULTS
 
 
-def test_if_no_checkpoint_can_be_used_the_job_says_that_it_starts_from_the_beginning(tmp_path, right, caplog):
-    fail_in(tmp_path, 27)
-    for file in Path(tmp_path, "alone").glob("*/task-1"):
-        file.unlink()
-    assert job(tmp_path, checkpoint_every=4).start() == 0
-    assert "the file of task 1 is missing" in caplog.text or "the files of tasks 1 are missing" in caplog.text
-    assert "job 'alone' starts from the beginning, as it has no other checkpoint" in caplog.text
-    assert right == RESULTS
-
-
 def test_a_program_with_other_tasks_or_other_state_is_refused(tmp_path):
     fail_in(tmp_path, 14)
     other = tg.Job("alone", 3, epochs=EPOCHS, checkpoint=str(tmp_path))

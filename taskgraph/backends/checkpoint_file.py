@@ -291,6 +291,7 @@ def _copy(block: memoryview, into: memoryview) -> None:
 
 
 def _decode(fields: dict[str, Any]) -> Head:
+    fields = {"made": 0, "base": "", "runs": (), **fields}  # format 1 has none of these
     numbers = {name: fields[name] for name in ("num_tasks", "task", "boundary", "generation", "delivered", "made")}
     lengths = tuple(fields["lengths"])
     if any(type(number) is not int for number in (*numbers.values(), *lengths)) or min(lengths, default=0) < 0:

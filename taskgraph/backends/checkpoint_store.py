@@ -16,6 +16,7 @@ module uses only names that it has made, and never touches other files of the di
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import pwd
@@ -27,17 +28,27 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, TypeVar
 
 from taskgraph.backends.checkpoint_blocks import BLOCK, BlockIndex, Memory
 from taskgraph.backends.checkpoint_file import Head, Reader, own_bytes, write
+from taskgraph.backends.checkpoint_place import locate
 from taskgraph.config import JOB_NAME
-from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError
+from taskgraph.errors import (
+    CheckpointDamaged,
+    CheckpointError,
+    CheckpointTooNew,
+    CheckpointUnavailable,
+    TaskgraphError,
+    UsageError,
+)
 from taskgraph.ids import TaskId
-from taskgraph.protocol.checkpoints import Manifest, Name, few
+from taskgraph.protocol.checkpoints import Manifest, Name, Survey, few
 from taskgraph.protocol.single_run import Heartbeat
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 MANIFEST = "manifest"
 _FINISHED = "finished."
@@ -48,6 +59,11 @@ _MOST_HEARTBEAT = 4096
 _READS = 5
 _CHANGES = "changes-"
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
+_PATTERN = re.compile(r"[*?\[]")
+_LASTING = (PermissionError, NotADirectoryError, IsADirectoryError, FileExistsError, FileNotFoundError)
+_LASTING_NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP})
+"""Errors that do not pass unless a person does something."""
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0
 
 
 class CheckpointStore:
@@ -56,45 +72,96 @@ class CheckpointStore:
     Parameters
     ----------
     url
-        A URL for `fsspec`, or a path on this machine.
+        A URL for `fsspec`, or a path on this machine (`checkpoint_place`).
     job
         The job's name.
     trusting
         Whether to read files of other users, on filesystems where files have owners. A ``load=`` function may execute
         the data that it receives.
+    patience_s
+        How long `patiently` tries, in seconds.
 
     Attributes
     ----------
     owner
-        The user who owns the files that this process writes. Over NFS it may differ from the user of the process.
-    has_unused
-        Whether a checkpoint was found that cannot be used.
+        The user who owns the files that this process writes. Over NFS or sftp the process may have another one.
 
     Raises
     ------
     CheckpointError
         fsspec does not support this kind of filesystem, or the library for it is missing. The constructor does not
         connect to the store.
+    UsageError
+        `url` is a mistake, such as one with a variable that is not set.
     """
 
-    def __init__(self, url: str, job: str, *, trusting: bool = True) -> None:
+    def __init__(self, url: str, job: str, *, trusting: bool = True, patience_s: float = 60.0) -> None:
         if not JOB_NAME.fullmatch(job):
             raise CheckpointError(f"job={job!r} is not a valid job name")
-        self.url = re.sub(r"//[^/@]*@", "//", url)  # keeps passwords out of messages
+        place = locate(url, os.environ)
+        self.url = place.shown
         self.job = job
         self.owner = os.geteuid()
-        self.has_unused = False
+        self._patience_s = patience_s
         self._trusting = trusting
         self._indices: dict[TaskId, dict[Name, BlockIndex]] = {}
         self._base_manifest: Manifest | None = None
-        self._fs, base = filesystem(url)
-        self._base = base.rstrip("/")
+        self._fs, self._base = place.fs, place.path
         self.path = f"{self._base}/{job}"
+        self._former = None if place.former is None else f"{place.former}/{job}"
         protocols = {self._fs.protocol} if isinstance(self._fs.protocol, str) else set(self._fs.protocol)
-        self._renames = not protocols & _OBJECT_STORES
+        self._has_objects = bool(protocols & _OBJECT_STORES)
         self._is_local = "file" in protocols
+        self._has_written = False
+
+    def patiently(self, access: Callable[[], T]) -> T:
+        """Call a function that uses the store. Call it again for a while if the store fails in a way that may pass.
+
+        Raises
+        ------
+        CheckpointUnavailable
+            The store still fails.
+        """
+        began, pause_s = time.monotonic(), _FIRST_PAUSE_S
+        while True:
+            try:
+                return access()
+            except CheckpointUnavailable as error:
+                waited_s = time.monotonic() - began
+                if waited_s >= self._patience_s:
+                    raise CheckpointUnavailable(
+                        f"{error}. The store has failed for {waited_s:.0f} s, and its checkpoints stay as they are: "
+                        "try again when it works, or let a job wait longer with checkpoint_timeout_s="
+                    ) from error
+                if pause_s == _FIRST_PAUSE_S:
+                    log.warning("%s; trying again for %.0f s", error, self._patience_s - waited_s)
+                time.sleep(min(pause_s, self._patience_s - waited_s))
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
     # ---- reading ----
+
+    def survey(self) -> Survey:
+        """Read all manifests. Raises CheckpointError if the store fails: no checkpoint is left out for that reason."""
+        complete, incomplete, damaged, too_new = [], [], {}, {}
+        for name in self.names():
+            try:
+                manifest = self.manifest(name)
+            except CheckpointDamaged as error:
+                damaged[name] = str(error)
+            except CheckpointTooNew as error:
+                too_new[name] = str(error)
+            else:
+                if manifest is None:
+                    incomplete.append(name)
+                else:
+                    complete.append(manifest)
+        return Survey(
+            complete=tuple(complete),
+            damaged=damaged,
+            too_new=too_new,
+            incomplete=tuple(incomplete),
+            finished=self.finished(),
+        )
 
     def names(self, *, own: bool = False) -> list[Name]:
         """Return all checkpoints, also incomplete ones; with `own` only those of `owner`, which we may remove."""
@@ -107,13 +174,14 @@ class CheckpointStore:
         ------
         CheckpointDamaged
             The manifest is damaged, or belongs to another job or checkpoint.
+        CheckpointTooNew
+            The manifest has an unknown format.
         CheckpointError
             The store failed.
         """
         with self._converted_errors(f"read the manifest of {name}"):
             try:
-                with self._open(name, MANIFEST) as stream:
-                    content = stream.read(_MOST_MANIFEST)
+                content = self._read(f"{self._directory(name)}/{MANIFEST}", _MOST_MANIFEST, checks_owner=True)
             except FileNotFoundError:
                 return None
         try:
@@ -143,7 +211,7 @@ class CheckpointStore:
     def sizes(self, name: Name) -> dict[TaskId, int]:
         """Return the tasks whose files are complete, with the size of each file in bytes."""
         with self._converted_errors(f"list {name}"):
-            files = self._list(f"{self.path}/{name}")
+            files = self._list(self._directory(name))
             return {int(found[1]): int(size or 0) for file, size in files.items() if (found := _TASK.fullmatch(file))}
 
     def has_changes(self, name: Name) -> bool:
@@ -187,11 +255,12 @@ class CheckpointStore:
                     raise CheckpointDamaged(f"the file of task {task} is damaged: {error}") from error
 
     def _open_either(self, manifest: Manifest, task: TaskId) -> Any:
+        directory = self._directory(manifest.name)
         if manifest.base is not None:
             with contextlib.suppress(FileNotFoundError):
-                return self._open(manifest.name, f"{_CHANGES}{task}")
+                return self._open(f"{directory}/{_CHANGES}{task}")
         try:
-            return self._open(manifest.name, f"task-{task}")
+            return self._open(f"{directory}/task-{task}")
         except FileNotFoundError as error:
             raise CheckpointDamaged(f"the file of task {task} is missing") from error
 
@@ -201,8 +270,41 @@ class CheckpointStore:
 
     def _file_names(self, own: bool) -> list[str]:
         with self._converted_errors("list"):
-            entries = self._entries(self.path).items()
-            return [entry for entry, about in entries if not own or about.get("uid", self.owner) == self.owner]
+            entries = self._entries(self.path)
+            if own:
+                return [entry for entry, about in entries.items() if about.get("uid", self.owner) == self.owner]
+            return list(dict.fromkeys([*entries, *self._former_names()]))
+
+    # ---- the former place, which is only read ----
+
+    def former_place(self, name: Name) -> str | None:
+        """Return the former place of the job (`checkpoint_place.Place`) if a checkpoint lies there, or else None."""
+        with self._converted_errors("list"):
+            is_there = str(name) in self._former_entries() and str(name) not in self._entries(self.path)
+        return self._former if is_there else None
+
+    def _directory(self, name: Name) -> str:
+        return f"{self.former_place(name) or self.path}/{name}"
+
+    def _former_entries(self) -> list[str]:
+        try:
+            return [] if self._former is None else list(self._entries(self._former))
+        except NotADirectoryError:
+            return []
+
+    def _former_names(self) -> list[str]:
+        """Return the files of the former place, as long as the job has no complete checkpoint at its own.
+
+        A manifest of a later revision shows that they belong to another job, whose ``checkpoint=`` names that place.
+        """
+        entries = self._former_entries()
+        if not entries or any(MANIFEST in self._list(f"{self.path}/{name}") for name in self.names(own=True)):
+            return []
+        for name in filter(Name.parse, entries):
+            with contextlib.suppress(FileNotFoundError, ValueError, CheckpointTooNew):
+                if Manifest.decode(self._read(f"{self._former}/{name}/{MANIFEST}", _MOST_MANIFEST)).revision:
+                    return []
+        return entries
 
     # ---- writing ----
 
@@ -251,7 +353,7 @@ class CheckpointStore:
     def forget(self, origin: str) -> None:
         """Remove the mark that `finish` has made."""
         with self._converted_errors("remove the mark of a finished job"), contextlib.suppress(FileNotFoundError):
-            self._fs.rm(f"{self.path}/{_FINISHED}{origin}")
+            self._fs.rm_file(f"{self.path}/{_FINISHED}{origin}")
 
     def remove(self, name: Name) -> None:
         """Remove a checkpoint, the manifest first: a checkpoint without a manifest does not count."""
@@ -261,9 +363,19 @@ class CheckpointStore:
                     _remove_local(f"{self.path}/{name}")
                 return
             with contextlib.suppress(FileNotFoundError):
-                self._fs.rm(self._file(name, MANIFEST))
+                self._fs.rm_file(self._file(name, MANIFEST))
             with contextlib.suppress(FileNotFoundError):
-                self._fs.rm(f"{self.path}/{name}", recursive=True)
+                self._remove_directory(f"{self.path}/{name}")
+
+    def _remove_directory(self, directory: str) -> None:
+        self._fs.invalidate_cache(directory)
+        if not _PATTERN.search(directory):
+            self._fs.rm(directory, recursive=True)
+            return
+        for file in self._entries(directory):  # `rm` would take the name for a pattern, which other jobs may match
+            self._fs.rm_file(f"{directory}/{file}")
+        if not self._has_objects:
+            self._fs.rmdir(directory)
 
     # ---- live runs ----
 
@@ -272,14 +384,16 @@ class CheckpointStore:
 
         The file is overwritten in place. Over NFS, other machines may see a replaced file late; on other filesystems
         there would be a moment without any file.
+
+        Raises
+        ------
+        UsageError
+            This is the first heartbeat, and the bucket does not exist.
         """
         with self._converted_errors("write"):
             path, content = f"{self.path}/live.{heartbeat.run}", heartbeat.encode() + b"\n"
             if not self._is_local:
-                if not heartbeat.beat:
-                    self._fs.makedirs(self.path, exist_ok=True)
-                with self._fs.open(path, "wb") as stream:
-                    stream.write(content)
+                self._write_remote_heartbeat(path, content, is_first=not heartbeat.beat)
                 return
             self._make(self.path)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -288,6 +402,23 @@ class CheckpointStore:
                 self.owner = os.fstat(descriptor).st_uid
             finally:
                 os.close(descriptor)
+
+    def _write_remote_heartbeat(self, path: str, content: bytes, *, is_first: bool) -> None:
+        if not self._has_written:
+            self._make(self.path)
+        try:
+            with self._fs.open(path, "wb") as stream:
+                stream.write(content)
+        except FileNotFoundError as error:
+            if self._has_objects and is_first:
+                raise UsageError(
+                    f"checkpoint={self.url!r} names the bucket {self.path.partition('/')[0]!r}, which does not exist: "
+                    "correct the name, or create the bucket"
+                ) from error
+            raise
+        if not self._has_written and not self._has_objects:  # a server has numbers of its own for users
+            self.owner = self._fs.info(path).get("uid", self.owner)
+        self._has_written = True
 
     def heartbeats(self) -> dict[str, Heartbeat]:
         """Return the heartbeats of all runs that are alive, or died without removing their file."""
@@ -298,8 +429,7 @@ class CheckpointStore:
     def _heartbeat(self, run: str) -> Heartbeat | None:
         for _ in range(_READS):  # another process may be writing to it
             try:
-                with self._open_file(f"{self.path}/live.{run}") as stream:
-                    heartbeat = Heartbeat.decode(stream.read(_MOST_HEARTBEAT).partition(b"\n")[0])
+                heartbeat = Heartbeat.decode(self._read(f"{self.path}/live.{run}", _MOST_HEARTBEAT).partition(b"\n")[0])
             except FileNotFoundError:
                 return None
             if heartbeat is not None and heartbeat.run == run:
@@ -315,16 +445,23 @@ class CheckpointStore:
     def remove_heartbeat(self, run: str) -> None:
         """Remove the heartbeat of a run."""
         with self._converted_errors(f"remove live.{run}"), contextlib.suppress(FileNotFoundError):
-            self._fs.rm(f"{self.path}/live.{run}")
+            self._fs.rm_file(f"{self.path}/live.{run}")
 
     # ---- files ----
 
     def _file(self, name: Name, file: str) -> str:
         return f"{self.path}/{name}/{file}"
 
-    def _open(self, name: Name, file: str) -> Any:
+    def _read(self, path: str, most: int, *, checks_owner: bool = False) -> bytes:
+        """Return the content of a small file, from one request. A file of s3fs refuses to read what was replaced."""
+        if not self._is_local:
+            return bytes(self._fs.cat_file(path))[:most]
+        with (self._open if checks_owner else self._open_file)(path) as stream:
+            return bytes(stream.read(most))
+
+    def _open(self, path: str) -> Any:
         """Open a file for reading. Raises CheckpointDamaged if it belongs to a user who is not trusted."""
-        stream = self._open_file(self._file(name, file))
+        stream = self._open_file(path)
         if self._is_local and not self._trusting:
             user = os.fstat(stream.fileno()).st_uid
             if user != self.owner:
@@ -337,6 +474,7 @@ class CheckpointStore:
     def _open_file(self, path: str) -> Any:
         """Open a file for reading. A pipe that another user has put there does not count, and nobody waits for it."""
         if not self._is_local:
+            self._fs.invalidate_cache(path)  # an earlier listing may lack the file, or describe another version
             return self._fs.open(path, "rb")
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
@@ -361,12 +499,14 @@ class CheckpointStore:
             for made in (self.path, directory):
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(made, 0o700)
-        else:
+        elif not self._has_objects:  # there it would create the bucket, and need rights on all of it
             self._fs.makedirs(directory, exist_ok=True)
 
     def _put(self, path: str, fill: Callable[[Any], bool]) -> bool:
         """Write a file that appears only when it is complete, and only if `fill` returns True."""
-        draft = f"{path}.{secrets.token_hex(4)}.part" if self._renames else path
+        if self._has_objects:
+            return self._upload(path, fill)
+        draft = f"{path}.{secrets.token_hex(4)}.part"
         try:
             with self._fs.open(draft, "wb") as stream:
                 good = fill(stream)
@@ -376,11 +516,25 @@ class CheckpointStore:
         except BaseException:
             self._discard(draft)
             raise
-        if not good:
-            self._discard(draft)
-        elif self._renames:
+        if good:
             self._rename(draft, path)
+        else:
+            self._discard(draft)
         return good
+
+    def _upload(self, path: str, fill: Callable[[Any], bool]) -> bool:
+        """Do the same as `_put` in a store of objects. Closing a file publishes it, so a bad one is not closed."""
+        stream, is_published = self._fs.open(path, "wb"), False
+        try:
+            if fill(stream):
+                stream.close()
+                is_published = True
+        finally:
+            if not is_published:
+                with contextlib.suppress(Exception):  # the store may be the reason
+                    stream.discard()
+                stream.closed = True  # else it is closed when it is collected
+        return is_published
 
     def _put_bytes(self, path: str, content: bytes) -> None:
         def fill(stream: Any) -> bool:
@@ -395,7 +549,7 @@ class CheckpointStore:
             self._sync(os.path.dirname(path))
         else:
             with contextlib.suppress(FileNotFoundError):
-                self._fs.rm(path)
+                self._fs.rm_file(path)
             self._fs.mv(draft, path)
 
     @staticmethod
@@ -408,7 +562,7 @@ class CheckpointStore:
 
     def _discard(self, draft: str) -> None:
         with contextlib.suppress(Exception):
-            self._fs.rm(draft)
+            self._fs.rm_file(draft)
 
     @contextlib.contextmanager
     def _converted_errors(self, doing: str) -> Iterator[None]:
@@ -418,7 +572,13 @@ class CheckpointStore:
         except TaskgraphError:
             raise
         except Exception as error:
-            raise CheckpointError(f"{self.url}: cannot {doing}: {type(error).__name__}: {error}") from error
+            raise _failure(self.url, doing, error) from error
+
+
+def _failure(url: str, doing: str, error: Exception) -> CheckpointError:
+    lasts = isinstance(error, _LASTING) or (isinstance(error, OSError) and error.errno in _LASTING_NUMBERS)
+    kind = CheckpointError if lasts else CheckpointUnavailable
+    return kind(f"{url}: cannot {doing}: {type(error).__name__}: {error}")
 
 
 def _remove_local(checkpoint: str) -> None:
@@ -440,26 +600,16 @@ def user_name(number: int) -> str:
         return str(number)
 
 
-def filesystem(url: str) -> tuple[Any, str]:
-    """Return the filesystem of a URL and the path in it. Raises CheckpointError if fsspec does not support it."""
-    from fsspec.core import url_to_fs  # the import takes 0.1 s, and jobs without checkpoints do not need it
-
-    try:
-        fs, path = url_to_fs(url)
-    except Exception as error:
-        raise CheckpointError(f"fsspec cannot use the URL checkpoint={url!r}: {error}") from error
-    return fs, str(path)
-
-
 def jobs_at(url: str) -> list[str]:
     """Return the names of the jobs that have checkpoints at a URL, or are running and will write some."""
-    fs, path = filesystem(url)
-    try:
-        fs.invalidate_cache()
-        entries = [PurePosixPath(str(entry)).name for entry in fs.ls(path, detail=False)]
-    except FileNotFoundError:
-        return []
-    except Exception as error:
-        raise CheckpointError(f"{url}: cannot list: {type(error).__name__}: {error}") from error
+    place, entries = locate(url, os.environ), set[str]()
+    place.fs.invalidate_cache()
+    for path in (place.path or "/", *filter(None, [place.former])):
+        try:
+            entries.update(PurePosixPath(str(entry)).name for entry in place.fs.ls(path, detail=False))
+        except FileNotFoundError:
+            continue
+        except Exception as error:
+            raise _failure(place.shown, "list", error) from error
     stores = [CheckpointStore(url, job) for job in sorted(entries) if JOB_NAME.fullmatch(job)]
     return [store.job for store in stores if store.names() or store.heartbeats()]

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import click
 
 from taskgraph.backends.checkpoint_store import CheckpointStore, jobs_at
-from taskgraph.errors import CheckpointError, TaskgraphError
+from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of
 from taskgraph.runtime.checkpoints.heartbeat import find_live, first_heartbeat
 
@@ -44,7 +44,12 @@ def list_(url: str, job: str | None) -> None:
 
 def _by_age(names: Iterable[Name], complete: Sequence[Manifest]) -> list[Name]:
     """Return checkpoints in the order in which they were written. A run that has completed none is the newest."""
-    return sorted(names, key=lambda name: (number_of(name.run, complete), name.generation, name.boundary))
+    started = {one.name.run: one.started for one in complete}
+
+    def age(name: Name) -> tuple[object, ...]:
+        return number_of(name.run, complete), started.get(name.run, ()), name.generation, name.boundary
+
+    return sorted(names, key=age)
 
 
 def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_best: bool) -> str:
@@ -63,7 +68,7 @@ def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_bes
 @click.argument("name", required=False)
 @_job
 def verify(url: str, name: str | None, job: str | None) -> None:
-    """Read all files of one checkpoint, or of all. The exit status is 1 if a checkpoint is damaged."""
+    """Read all files of one checkpoint, or of all. The exit status is 1 if one is damaged or cannot be read."""
     bad = 0
     with _errors():
         for store, one in _chosen(url, job, name):
@@ -111,8 +116,10 @@ def _look(store: CheckpointStore, name: Name, *, thoroughly: bool = False) -> Ma
         for task in range(manifest.num_tasks if thoroughly else 0):
             with store.open_task(manifest, task) as reader:
                 reader.verify()
-    except CheckpointError as error:
+    except CheckpointDamaged as error:
         return f"damaged: {error}"
+    except CheckpointError as error:
+        return f"cannot be read: {error}"
     return manifest
 
 

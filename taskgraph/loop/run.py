@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import types
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 from taskgraph._native.steps import Count
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.config import Config, from_environment
-from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 from taskgraph.job import Job
 from taskgraph.loop.program import Program
@@ -30,7 +30,7 @@ from taskgraph.loop.world import allow_world
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.program.task_messenger import MOST_TASKS
 from taskgraph.report import Position, Reporter
-from taskgraph.runtime.checkpoints.loading import load_checkpoint
+from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.state.replicas import JobDefinition
@@ -73,17 +73,24 @@ def _number_of_tasks(config: Config) -> int:
     ------
     UsageError
         The launcher does not tell the number of processes.
+    CheckpointError
+        The store cannot be read.
     """
-    if config.checkpoint is not None and config.resume != "never":
-        with suppress(CheckpointError):
-            return len(load_checkpoint(config.checkpoint, numbered(config).name))
+    launched = detect(os.environ)
+    try:
+        if tasks := tasks_of_checkpoint(numbered(config)):
+            return tasks
+    except TaskgraphError as error:
+        if launched is None or launched.size == 1:
+            raise
+        # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
+        logging.getLogger(__name__).warning("the number of tasks of the checkpoint is not known: %s", error)
     attempt = None if config.supervised is None else SupervisedAttempt.decode(config.supervised)
     if attempt is not None and attempt.number:
         first = attempt.first_ranks()
         if first is None:
             raise UsageError("tasks=None: this host does not know how many ranks the first launch had: give tasks=")
         return first
-    launched = detect(os.environ)
     if launched is None:
         return 1
     if launched.size is None:

@@ -7,6 +7,11 @@
 4. Checkpoints of an abandoned history do not count (`taskgraph.protocol.history`).
 5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
    newest, and never while another run that wrote it may be alive.
+6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. Only
+   ``resume="never"`` starts from scratch over it.
+
+Every format that a release has written stays readable. A later format keeps the checksum and the field ``format`` of
+the manifest, so that this version can tell it from damage.
 """
 
 from __future__ import annotations
@@ -20,10 +25,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
+from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation
+from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
 
 _FORMAT = 2
+REVISION = 1
 _HEX = 32
 _LINE = _HEX + 2
 _NAME = re.compile(r"(0|[1-9][0-9]{0,17})\.([0-9a-f]{16})\.(0|[1-9][0-9]{0,17})")
@@ -72,9 +80,9 @@ class Manifest:
         The run that started from scratch, and that later runs continued.
     number
         The number of the run that wrote the checkpoint, among all runs that completed one in this store. Later runs
-        have higher numbers.
+        have higher numbers. It is 0 in format 1.
     inputs, epochs
-        The inputs and number of epochs of the job, as in `taskgraph.config.Config`.
+        The inputs and number of epochs of the job, as in `taskgraph.config.Config`. Format 1 has neither.
     final
         Whether this is the state in which the job ended.
     history
@@ -85,6 +93,11 @@ class Manifest:
         The size of each task's file in bytes.
     base
         The checkpoint that has the parts of the state that did not change since; None: this one has all of it.
+    started
+        Orders the runs of format 1: when their origin began, and how many runs have continued it.
+    revision
+        Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
+        ``checkpoint=`` names (`taskgraph.backends.checkpoint_place`).
     """
 
     job: str
@@ -99,12 +112,15 @@ class Manifest:
     written: float
     sizes: tuple[int, ...]
     base: Name | None = None
+    started: tuple[float, int] = (0.0, 0)
+    revision: int = REVISION
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
         body = json.dumps(
             {
                 "format": _FORMAT,
+                "revision": self.revision,
                 "job": self.job,
                 "num_tasks": self.num_tasks,
                 "name": str(self.name),
@@ -124,7 +140,15 @@ class Manifest:
 
     @classmethod
     def decode(cls, value: bytes) -> Manifest:
-        """Read the content of a manifest file. Raises ValueError if it is invalid or damaged."""
+        """Read the content of a manifest file.
+
+        Raises
+        ------
+        ValueError
+            It is invalid or damaged.
+        CheckpointTooNew
+            It is intact, but of an unknown format.
+        """
         body = value[:-_LINE]
         if len(value) <= _LINE or value[-_LINE:] != _line(body):
             raise ValueError("the manifest is damaged: it does not match its checksum")
@@ -139,8 +163,12 @@ def _line(body: bytes) -> bytes:
 
 
 def _read(fields: dict[str, Any]) -> Manifest:
-    if fields["format"] != _FORMAT:
-        raise ValueError(f"the manifest has format {fields['format']!r}, but this version reads only format {_FORMAT}")
+    started = (0.0, 0)
+    if fields["format"] == 1:
+        started = (float(fields["started"]), int(fields["attempt"]))
+        fields = {"number": 0, "inputs": (), "epochs": None, "final": False, "base": None, **fields}
+    elif fields["format"] != _FORMAT:
+        raise CheckpointTooNew(f"it has format {fields['format']!r}, and this version reads formats 1 to {_FORMAT}")
     name, sizes = Name.read(fields["name"]), tuple(map(int, fields["sizes"]))
     if not _RUN.fullmatch(fields["origin"]):
         raise ValueError(f"the manifest has an invalid run: {fields['origin']!r}")
@@ -159,7 +187,37 @@ def _read(fields: dict[str, Any]) -> Manifest:
         written=float(fields["written"]),
         sizes=sizes,
         base=None if fields["base"] is None else Name.read(fields["base"]),
+        started=started,
+        revision=int(fields.get("revision", 0)),
     )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survey:
+    """What a store has of one job.
+
+    Attributes
+    ----------
+    complete
+        The manifests that can be read.
+    damaged, too_new
+        The checkpoints whose manifests cannot, each with the reason.
+    incomplete
+        The checkpoints without a manifest.
+    finished
+        The origins of jobs that have finished.
+    """
+
+    complete: tuple[Manifest, ...]
+    damaged: Mapping[Name, str]
+    too_new: Mapping[Name, str]
+    incomplete: tuple[Name, ...]
+    finished: Set[str]
+
+    def unfinished(self, unreadable: Mapping[Name, str]) -> dict[Name, str]:
+        """Return those of some checkpoints without a readable manifest that may hold unfinished work."""
+        over = {*self.finished, *(one.name.run for one in self.complete if one.origin in self.finished)}
+        return {name: why for name, why in unreadable.items() if not any(are_of_one_run(name.run, run) for run in over)}
 
 
 KEEP = 2
@@ -187,9 +245,9 @@ def in_order(manifests: Iterable[Manifest], finished: Set[str], epochs: int | No
 
 def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
     """Return the checkpoints in the current history of their run, the newest first."""
-    runs: dict[tuple[int, str], list[Manifest]] = {}
+    runs: dict[tuple[int, tuple[float, int], str], list[Manifest]] = {}
     for one in manifests:
-        runs.setdefault((one.number, one.name.run), []).append(one)
+        runs.setdefault((one.number, one.started, one.name.run), []).append(one)
     ordered = []
     for _, of_run in sorted(runs.items(), reverse=True):
         history = max(of_run, key=lambda one: one.name.generation).history

@@ -1,19 +1,21 @@
 """Find the checkpoints from which a run may resume, the best first, and verify their files.
 
-A store may never answer, so each access has a time limit.
+A store may never answer, so each access has a time limit. A store that fails says nothing about its checkpoints: the
+access is repeated for a while, and then the run ends. Only damage lets a run pass over a checkpoint.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
+from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.program.inputs import ARGUMENTS, differences
 from taskgraph.protocol.attempts import are_of_one_run
@@ -31,18 +33,66 @@ _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
 
 
-def allow_fresh_start(store: CheckpointStore, config: Config) -> None:
-    """Raise UsageError if a checkpoint is required. Called when there is none that can be used."""
-    if config.resume == "require":
+@dataclass(frozen=True, slots=True)
+class Candidates:
+    """The checkpoints of unfinished work.
+
+    Attributes
+    ----------
+    manifests
+        Those to try, the best first.
+    damaged
+        Those whose manifests are damaged, each with the reason.
+    """
+
+    manifests: tuple[Manifest, ...] = ()
+    damaged: Mapping[Name, str] = field(default_factory=dict)
+
+
+def allow_fresh_start(
+    store: CheckpointStore, config: Config, damaged: Mapping[Name, str], *, is_first: bool = True
+) -> None:
+    """Raise an error unless a job that has found no usable checkpoint may start from scratch.
+
+    Parameters
+    ----------
+    damaged
+        The checkpoints of unfinished work that were passed over, each with the reason.
+    is_first
+        Whether this is the first attempt of the run. A later one runs the jobs again that its program has finished.
+
+    Raises
+    ------
+    CheckpointDamaged
+        The job would abandon unfinished work, and was not told to.
+    UsageError
+        A checkpoint is required.
+    """
+    if damaged and config.resume != "never":
+        name = max(damaged)
+        raise CheckpointDamaged(
+            f"job {store.job!r} has unfinished work at {store.url}, but none of its checkpoints can be used, such as "
+            f"{name}: {damaged[name]}. They stay as they are. Restore their files, give this job another name=, or "
+            "start from scratch with resume='never', which abandons the old state"
+        )
+    if config.resume == "require" and is_first:
         raise UsageError(
             f"resume='require', but {store.url} has no complete checkpoint of an unfinished job {config.name!r}"
         )
-    if store.has_unused:
-        log.warning("job %r starts from the beginning, as it has no other checkpoint", store.job)
 
 
-def candidates(store: CheckpointStore, config: Config, again: str | None = None) -> list[Manifest]:
-    """Return the checkpoints to try, the best first. Warn of those that cannot be used.
+def refuse_too_new(store: CheckpointStore, too_new: Mapping[Name, str], instead: str = "") -> None:
+    """Raise CheckpointTooNew if there are such checkpoints. They may be newer than all that can be read."""
+    if too_new:
+        name = max(too_new)
+        raise CheckpointTooNew(
+            f"checkpoint {name} of job {store.job!r} at {store.url} cannot be read: {too_new[name]}. Use the version "
+            f"of taskgraph that wrote it{instead}"
+        )
+
+
+def candidates(store: CheckpointStore, config: Config, again: str | None = None) -> Candidates:
+    """Return the checkpoints to try. Warn of those that cannot be used.
 
     Parameters
     ----------
@@ -54,26 +104,30 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     UsageError
         The best checkpoint has another number of tasks or other inputs, or lies beyond the last epoch of this job.
     CheckpointError
-        The store cannot be read.
+        The store cannot be read, or has unfinished work in an unknown format.
     """
     if config.resume == "never" and again is None:
-        return []
-    manifests, useless, finished = within(LIST_S, lambda: _listed(store), f"{store.url} has not answered")
-    own = [manifest for manifest in manifests if again is not None and are_of_one_run(manifest.name.run, again)]
-    if own or config.resume == "never":  # other runs may have written checkpoints in the meantime
-        manifests = own
-    complete = in_order(manifests, finished, config.epochs)
+        return Candidates()
+    found = ask(store, store.survey)
+    manifests = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
+    if not manifests and config.resume != "never":  # else other runs have written the rest, before or in the meantime
+        manifests = list(found.complete)
+        afresh = ", or start from scratch with resume='never', which abandons the old state"
+        refuse_too_new(store, found.unfinished(found.too_new), afresh)
+    complete, damaged = in_order(manifests, found.finished, config.epochs), found.unfinished(found.damaged)
     newest = complete[0].name.boundary if complete else -1
-    for name, why in sorted(useless, reverse=True):
-        if name.boundary > newest:
-            pass_over(store, name, why)
+    incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
+    for name, why in sorted((damaged | incomplete).items(), reverse=True):
+        pass_over(store, name, why)
     differs = _difference(complete[0], config) if complete else None
     if differs is None:
-        return complete
+        if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
+            log.warning("job %r finds its checkpoints in %s, and writes new ones to %s", store.job, former, store.url)
+        return Candidates(tuple(complete), damaged)
     there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
     if is_extended(complete[0], config.epochs) and config.resume != "require":
         log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)
-        return []
+        return Candidates((), damaged)
     instead = "give inputs= with the arguments that must stay the same, without those that may change, "
     raise UsageError(
         f"{there} was written by a job with other options: {differs}. Use the same options to resume from it, "
@@ -88,31 +142,20 @@ def _difference(manifest: Manifest, config: Config) -> str | None:
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"
-    differ = differences(manifest.inputs, inputs_of(config))
+    differ = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
     more = [f"{len(differ) - _NAMED} more differ"] if len(differ) > _NAMED else []
     return "; ".join(differ[:_NAMED] + more) or None
-
-
-def _listed(store: CheckpointStore) -> tuple[list[Manifest], list[tuple[Name, str]], set[str]]:
-    """Return the complete checkpoints, the others with the reason, and the origins of jobs that have finished."""
-    manifests, useless = [], []
-    for name in store.names():
-        try:
-            manifest = store.manifest(name)
-        except CheckpointDamaged as error:
-            useless.append((name, str(error)))
-            continue
-        if manifest is None:
-            useless.append((name, "it was not completed"))
-        else:
-            manifests.append(manifest)
-    return manifests, useless, store.finished()
 
 
 def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...], with_sizes: bool) -> Epoch | str:
     """Read and verify the files of tasks.
 
-    Returns the epoch up to which ``committed`` had been called for all of them, or a description of the problem.
+    Returns the epoch up to which ``committed`` had been called for all of them, or a description of the damage.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
     """
 
     def read() -> Epoch:
@@ -122,8 +165,8 @@ def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ..
 
     limit_s = LIST_S + sum(manifest.sizes[task] for task in tasks) / _SLOWEST
     try:
-        return within(limit_s, read, f"{store.url} has not given the files of {manifest.name}")
-    except CheckpointError as error:
+        return store.patiently(lambda: within(limit_s, read, f"{store.url} has not given the files of {manifest.name}"))
+    except CheckpointDamaged as error:
         return str(error)
 
 
@@ -136,12 +179,16 @@ def _verify(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...
 
 def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
     """Warn that a checkpoint is not used."""
-    store.has_unused = True
     log.warning("checkpoint %s of job %r at %s is not used: %s", name, store.job, store.url, why)
 
 
+def ask(store: CheckpointStore, access: Callable[[], T]) -> T:
+    """Do a short access to a store, with a time limit, and again for a while if it fails. Raises CheckpointError."""
+    return store.patiently(lambda: within(LIST_S, access, f"{store.url} has not answered"))
+
+
 def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:
-    """Call a function that may never return. Raises CheckpointError if it has not returned in time."""
+    """Call a function that may never return. Raises CheckpointUnavailable if it has not returned in time."""
     answer: Future[T] = Future()
 
     def call() -> None:
@@ -154,4 +201,4 @@ def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:
     try:
         return answer.result(limit_s)
     except TimeoutError:
-        raise CheckpointError(f"{complaint} within {limit_s:.0f} s") from None
+        raise CheckpointUnavailable(f"{complaint} within {limit_s:.0f} s") from None

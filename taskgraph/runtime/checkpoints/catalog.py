@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.errors import CheckpointDamaged
+from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
 from taskgraph.protocol.checkpoints import Manifest, Name, base_for_next, inputs_of, number_of, to_remove
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
@@ -82,6 +82,7 @@ class CheckpointCatalog:
         self._number: int | None = None
         self._complete: dict[Name, Manifest] = {}
         self._written = self._before = resume_point.newest
+        self._unreadable: set[Name] = set()
         self._reported: set[str] = set()
 
     @property
@@ -138,7 +139,8 @@ class CheckpointCatalog:
             if name not in self._complete and name not in self._resume_point.useless:
                 try:
                     manifest = self.store.manifest(name)
-                except CheckpointDamaged:
+                except (CheckpointDamaged, CheckpointTooNew):
+                    self._unreadable.add(name)
                     continue
                 if manifest is not None:
                     self._complete[name] = manifest
@@ -158,7 +160,10 @@ class CheckpointCatalog:
                 self.store.url,
             )
         self._reported |= others.keys()
-        for name in to_remove(there, self._complete.values(), self._run, busy, others.keys()):
+        old = to_remove(there, self._complete.values(), self._run, busy, others.keys())
+        if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting
+            old += [name for name in self._unreadable.intersection(there) - {*old} if name.run not in others]
+        for name in old:
             self.store.remove(name)
             self._complete.pop(name, None)
         for origin in self.store.finished(own=True) - {manifest.origin for manifest in self._complete.values()}:

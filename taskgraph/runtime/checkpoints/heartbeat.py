@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from taskgraph.backends.checkpoint_store import CheckpointStore, user_name
 from taskgraph.backends.launcher import launchers
@@ -16,7 +17,7 @@ from taskgraph.backends.processes import Process, alive
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.protocol.single_run import BEAT_S, Heartbeat, OtherRuns, ProcessSigns, SingleRunCheck, process_signs
-from taskgraph.runtime.checkpoints.candidates import LIST_S, within
+from taskgraph.runtime.checkpoints.candidates import ask
 from taskgraph.runtime.host.directory import machine
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
@@ -45,7 +46,8 @@ def open_heartbeat(
     """
     if config.checkpoint is None:
         return None
-    store = CheckpointStore(config.checkpoint, config.name, trusting=config.resume == "require")
+    trusting = config.resume == "require"
+    store = CheckpointStore(config.checkpoint, config.name, trusting=trusting, patience_s=config.checkpoint_timeout_s)
     return HeartbeatWriter(store, first_heartbeat(run, attempt, alone=alone), attempt)
 
 
@@ -98,7 +100,7 @@ def find_live(store: CheckpointStore, own: Heartbeat, clock: Callable[[], float]
 
     check, since, warned = SingleRunCheck(own), clock(), False
     while True:
-        seen = within(LIST_S, look, f"{store.url} has not answered")
+        seen = ask(store, look)
         if seen.lives is not None or not seen.waits:
             return seen
         if not warned and clock() - since > _WARN_S:
@@ -159,12 +161,12 @@ class HeartbeatWriter:
         Raises
         ------
         UsageError
-            Another run of the job is alive.
+            Another run of the job is alive, or the bucket does not exist.
         CheckpointError
             The heartbeats of other runs cannot be read.
         """
         try:
-            within(LIST_S, lambda: self.store.write_heartbeat(self._heartbeat), f"{self.store.url} has not answered")
+            ask(self.store, lambda: self.store.write_heartbeat(self._heartbeat))
         except CheckpointError as error:
             log.warning("NO CHECKPOINTS for now: %s", error)
             return False
@@ -177,9 +179,9 @@ class HeartbeatWriter:
                     f"{self.store.url} as well: end that run first, or give this one another name= or checkpoint="
                 )
             for run in seen.gone:
-                self.store.remove_heartbeat(run)
+                ask(self.store, partial(self.store.remove_heartbeat, run))
             self.mark_begun()
-            within(LIST_S, self._renew, f"{self.store.url} has not answered")
+            ask(self.store, self._renew)
         except BaseException:
             self.close()
             raise

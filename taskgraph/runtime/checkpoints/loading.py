@@ -12,9 +12,11 @@ from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_file import LOOP, WAITING, Part, memory_of
 from taskgraph.backends.checkpoint_store import CheckpointStore, jobs_at
+from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
+from taskgraph.runtime.checkpoints.candidates import ask, pass_over, refuse_too_new
 
 
 class Checkpoint(Mapping[TaskId, dict[str, "NDArray[Any] | bytes"]]):
@@ -58,6 +60,9 @@ class Checkpoint(Mapping[TaskId, dict[str, "NDArray[Any] | bytes"]]):
     def __getitem__(self, task: TaskId) -> dict[str, NDArray[Any] | bytes]:
         if task not in range(len(self)):
             raise KeyError(task)
+        return self._store.patiently(lambda: self._read(task))
+
+    def _read(self, task: TaskId) -> dict[str, NDArray[Any] | bytes]:
         with self._store.open_task(self._manifest, task) as reader:
             parts = reader.head.parts
             values = [_room(part, length) for part, length in zip(parts, reader.head.lengths, strict=True)]
@@ -85,7 +90,7 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     UsageError
         The store contains several jobs, and `job` was omitted.
     TaskgraphError
-        There is no complete checkpoint, or the store cannot be read.
+        There is no complete checkpoint, one has an unknown format, or the store has failed for a minute.
     """
     where = os.fspath(url)
     jobs = [job] if job is not None else jobs_at(where)
@@ -93,20 +98,32 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
         raise UsageError(f"{where} has checkpoints of several jobs, {', '.join(jobs)}: choose one with job=")
     for one in jobs:
         store = CheckpointStore(where, one)
-        complete = in_order(_complete(store), frozenset())
+        found = ask(store, store.survey)
+        refuse_too_new(store, found.too_new)
+        complete = in_order(found.complete, frozenset())
+        if found.damaged and not complete:
+            name, why = max(found.damaged.items())
+            raise CheckpointDamaged(f"checkpoint {name} of job {one!r} at {store.url} is damaged: {why}")
+        for name, why in sorted(found.damaged.items()):
+            pass_over(store, name, why)
         if complete:
             return Checkpoint(store, complete[0])
     raise CheckpointError(f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}")
 
 
-def _complete(store: CheckpointStore) -> Iterator[Manifest]:
-    for name in store.names():
-        try:
-            manifest = store.manifest(name)
-        except CheckpointDamaged:
-            continue
-        if manifest is not None:
-            yield manifest
+def tasks_of_checkpoint(config: Config) -> int | None:
+    """Return the number of tasks in the newest checkpoint of a job that is about to start; None if it has none.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+    if config.checkpoint is None or config.resume == "never":
+        return None
+    store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
+    complete = in_order(ask(store, store.survey).complete, frozenset())
+    return complete[0].num_tasks if complete else None
 
 
 def _room(part: Part, length: int) -> NDArray[Any] | bytearray:

@@ -13,12 +13,13 @@ from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank
 from taskgraph.protocol.attempts import first_generation
-from taskgraph.protocol.checkpoints import Manifest, Name, is_extended
+from taskgraph.protocol.checkpoints import Name, is_extended
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
 from taskgraph.runtime.checkpoints.candidates import (
     LIST_S,
+    Candidates,
     allow_fresh_start,
     candidates,
     pass_over,
@@ -102,7 +103,7 @@ def find_resume_point(
     ------
     StartFailed
         Another run of the job is alive; a checkpoint is required but missing; the checkpoint belongs to a different
-        job; or the store cannot be read.
+        job; all checkpoints are damaged; or the store cannot be read.
     """
     store = None
     if heartbeat is not None:
@@ -119,25 +120,27 @@ def find_resume_point(
     def decide(checkpoint: Name | None) -> Decision:
         return first_decision(config, attempt, host_of, layout, inherited, checkpoint, had_begun=any(begun))
 
-    manifests: list[Manifest] = communicator.bcast(choices, root=ROOT)
-    useless: tuple[Name, ...] = ()
+    found: Candidates = communicator.bcast(choices, root=ROOT)
+    manifests, useless = found.manifests, dict[Name, str]()
     for manifest in manifests:
         decision = together(communicator, partial(decide, manifest.name))
         if decision.checkpoint is not None and store is not None:
-            mine = layout.primaries_of(site.rank)
-            answers = communicator.allgather(verified(store, manifest, mine, site.rank == ROOT))
+            verify = partial(verified, store, manifest, layout.primaries_of(site.rank), site.rank == ROOT)
+            answers = communicator.allgather(together(communicator, verify))
             problem = next((answer for answer in answers if isinstance(answer, str)), None)
             if problem is not None:
-                useless += (manifest.name,)
+                useless[manifest.name] = problem
                 if site.rank == ROOT:
                     pass_over(store, manifest.name, problem)
                 continue
             committed_called = min(answer for answer in answers if isinstance(answer, int))
             decision = replace(decision, committed_called=min(committed_called, decision.boundary))
-        return ResumePoint.after(manifest, decision, site.attempt_id, useless, is_extended(manifests[0], config.epochs))
-    if store is not None and attempt == 0:
-        together(communicator, lambda: allow_fresh_start(store, config))
+        extended = is_extended(manifests[0], config.epochs)
+        return ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), extended)
     decision = together(communicator, lambda: decide(None))
+    if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
+        damaged = {**found.damaged, **useless}
+        together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=attempt == 0))
     return ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id)
 
 
@@ -153,21 +156,23 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
     if heartbeat is not None:
         heartbeat.enter()
         store = heartbeat.store
-        manifests = candidates(store, config)
+        found = candidates(store, config)
+        manifests, useless = found.manifests, dict[Name, str]()
         for manifest in manifests:
             committed_called = verified(store, manifest, tuple(range(config.num_tasks)), True)
             if isinstance(committed_called, str):
+                useless[manifest.name] = committed_called
                 pass_over(store, manifest.name, committed_called)
                 continue
             decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
-            return ResumePoint.after(manifest, decision, run, (), is_extended(manifests[0], config.epochs))
-        allow_fresh_start(store, config)
+            return ResumePoint.after(manifest, decision, run, tuple(useless), is_extended(manifests[0], config.epochs))
+        allow_fresh_start(store, config, {**found.damaged, **useless})
     return ResumePoint(decision=initial_decision({0: HERE}, layout), run=run, origin=run)
 
 
-def _choices(config: Config, site: Site, store: CheckpointStore | None) -> list[Manifest]:
+def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:
     if store is None or site.rank != ROOT:
-        return []
+        return Candidates()
     again = site.attempt_id if site.attempt is not None and site.attempt.number else None
     return candidates(store, config, again)
 

@@ -119,6 +119,14 @@ class CheckpointReader:
         UsageError
             The task protects other state than the checkpoint contains.
         """
+        head, strings = self._store.patiently(lambda: self._read(name, replica))
+        if WAITING not in head.parts:
+            strings.insert(len(replica.saved), bytearray())
+        replica.load(strings, head.made, from_file=True)
+        return head.delivered
+
+    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
+        """Fill the arrays of a task. Return the head of its file, and the other parts."""
         if self._manifest is None or self._manifest.name != name:
             self._manifest = self._store.manifest(name)
         if self._manifest is None:
@@ -131,10 +139,7 @@ class CheckpointReader:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")
             strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
             reader.fill([*arrays, *strings])
-        if WAITING not in head.parts:
-            strings.insert(len(replica.saved), bytearray())
-        replica.load(strings, head.made, from_file=True)
-        return head.delivered
+        return head, strings
 
 
 def _compare(name: Name, replica: Replica, head: Head) -> None:
