@@ -108,6 +108,8 @@ class Config:
     """A host that has not renewed its lease for so many seconds is declared dead, 2 to 3600."""
     abort_grace_s: float = 5.0
     """How long user code may continue after the job has ended, before it is killed, in seconds, 0 to 3600."""
+    stop_timeout_s: float = 60.0
+    """How long a job that was told to stop waits for its next step or epoch, in seconds, 0 to 86400."""
     stall_timeout_s: float = 300.0
     """A rank without progress for so many seconds is reported, with its Python stack, 0 to 86400; 0: never."""
     ranks_per_host: int | None = None
@@ -141,6 +143,7 @@ class Config:
         self._bound("etcd_timeout_s", 0.1, 3600)
         self._bound("lease_s", 2, 3600)
         self._bound("abort_grace_s", 0, 3600)
+        self._bound("stop_timeout_s", 0, 86400)
         self._bound("etcd_lost_after_s", 1, 86400)
         self._bound("stall_timeout_s", 0, 86400)
         self._bound("mtbf_s", 1, 1e9)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,11 +28,12 @@ from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import decode_key
 from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.stopping import PATIENCE_S, TERM_S
 from taskgraph.runtime.checkpoints import writer
 from taskgraph.runtime.checkpoints.candidates import candidates
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.runtime.checkpoints.gate import Gate
-from taskgraph.runtime.checkpoints.rounds import PATIENCE_S, CheckpointRounds
+from taskgraph.runtime.checkpoints.rounds import CheckpointRounds
 from taskgraph.runtime.checkpoints.schedule import FIRST_S
 from taskgraph.runtime.checkpoints.writer import CheckpointThread
 from taskgraph.runtime.state.copies import note
@@ -334,13 +336,13 @@ def asked_to_stop(there: There) -> list[Ending]:
     """Let a rank be told to end the job; return the endings that are asked for from now on."""
     endings: list[Ending] = []
     there.rounds.ask_end = endings.append
-    there.all[1]._request_stop("it got SIGUSR1")
+    there.all[1]._request_stop(signal.SIGUSR1)
     there.all[1].run_once()
     there.hear()
     return endings
 
 
-def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_then_the_job_ends(there):
+def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_the_job_ends_at_the_deadline(there):
     there.run_to(3)
     there.gate.may_begin(3)
     endings = asked_to_stop(there)
@@ -351,9 +353,45 @@ def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_then_the
         there.passes()
         there.hear()
     assert there.complete() == [3]  # though it is not safe yet, which takes an epoch
+    assert endings == []
+    there.now += there.config.stop_timeout_s
+    there.passes()
     (ending,) = endings
     assert ending.status == STOPPED_EARLY
     assert f"rank 1 was told to end the job: it got SIGUSR1; checkpoint 3.{RUN}.0 is complete" in ending.message
+    assert ending.message.endswith("at epoch 3")
+
+
+@pytest.mark.parametrize(("signals", "after_s"), [([signal.SIGTERM], TERM_S), ([signal.SIGUSR1] * 2, PATIENCE_S)])
+def test_sigterm_and_a_second_signal_bring_the_deadline_forward(there, signals, after_s):
+    there.run_to(3)
+    there.gate.may_begin(3)
+    endings = asked_to_stop(there)
+    for number in signals:
+        there.all[0]._request_stop(number)
+    for seconds in (0, 0, after_s, 0, 0):
+        there.now += seconds
+        there.passes()
+        there.hear()
+    assert [ending.status for ending in endings] == [STOPPED_EARLY]
+    assert there.complete() == [3]
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_a_rank_with_an_error_learns_whether_its_last_boundary_is_saved(there, tmp_path, works):
+    if not works:
+        (tmp_path / "store").write_text("in the way")
+    there.run_to(3)
+    there.gate.may_begin(3)
+    there.all[1]._rounds.gate.may_begin(3)
+
+    def others_work() -> bool:
+        there.hear()
+        there.passes(1)
+        return True
+
+    said = there.all[1].save_before_error(others_work)
+    assert ("resumes from it, at epoch 3" if works else "the last state is not saved: ") in said
 
 
 def test_where_epochs_are_short_the_job_stops_at_a_boundary_and_ends_with_that(there):
@@ -442,7 +480,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
     (tmp_path / "store").write_text("in the way")
     there.run_to(3)
     endings = asked_to_stop(there)
-    there.all[0]._request_stop("it got SIGUSR1")  # the batch system sends the signal to all ranks
+    there.all[0]._request_stop(signal.SIGUSR1)  # the batch system sends the signal to all ranks
     there.passes(1)
     there.hear()
     there.run_to(4)
@@ -451,7 +489,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
         there.hear()
     assert endings == []
     assert "The job goes on, and another signal ends it without a checkpoint" in caplog.text
-    there.all[0]._request_stop("it got SIGTERM")
+    there.all[0]._request_stop(signal.SIGTERM)
     there.passes(1)
     there.hear()
     there.passes(1)

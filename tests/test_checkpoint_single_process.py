@@ -16,6 +16,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.backends.checkpoint_store import CheckpointStore
+from taskgraph.runtime.checkpoints.single_process import SingleProcessCheckpoints
 
 EPOCHS = 30
 
@@ -98,6 +99,22 @@ def fail_in(url, epoch: int) -> int:
     with pytest.raises(Failed):
         job(url, epoch, checkpoint_every=4).start()
     return complete(url)[-1]
+
+
+@pytest.fixture(autouse=True)
+def crashes(monkeypatch):
+    """Let `Failed` stand for a crash, after which a job writes nothing."""
+    monkeypatch.setattr(SingleProcessCheckpoints, "save_before_error", lambda self: None)
+
+
+def test_an_error_saves_the_recent_copy_of_the_state(tmp_path, right, monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr("taskgraph.runtime.checkpoints.single_process.OVERHEAD", 0)
+    with pytest.raises(Failed):
+        job(tmp_path, 14).start()
+    assert complete(tmp_path) == [14]
+    assert job(tmp_path).start() == 0
+    assert right == RESULTS
 
 
 def test_a_job_that_failed_goes_on_from_the_newest_checkpoint_to_the_same_result(url, right, capfd):

@@ -1,4 +1,7 @@
-"""End a process that waits in MPI_Finalize for a rank that has died.
+"""End a rank that cannot end itself, with the status of its job.
+
+A rank may still compute when its job is over, also in code that holds the GIL. Its keeper then sends it the status with
+a signal (`demand_exit`). Or it may wait in MPI_Finalize for a rank that has died (`limit`).
 
 MPI_Finalize waits for every rank, also for one that is gone forever.
 
@@ -12,7 +15,7 @@ The state is global, because the interpreter exits only once.
 """
 
 from libc.stdlib cimport calloc, free
-from libc.string cimport strdup
+from libc.string cimport memset, strdup
 
 cdef extern from "Python.h":
     int Py_AtExit(void (*)() noexcept)
@@ -34,6 +37,18 @@ cdef extern from "<unistd.h>" nogil:
     int unlink(const char*)
     void _exit(int)
 
+cdef extern from "<signal.h>" nogil:
+    union sigval:
+        int sival_int
+    ctypedef struct siginfo_t:
+        sigval si_value
+    struct sigaction_t "sigaction":
+        void (*sa_sigaction)(int, siginfo_t*, void*) noexcept nogil
+        int sa_flags
+    int SA_SIGINFO, SIGRTMAX
+    int sigaction(int, const sigaction_t*, sigaction_t*)
+    int sigqueue(int, int, sigval)
+
 cdef struct End:
     pollfd* others
     int num_others
@@ -45,6 +60,29 @@ cdef struct End:
 
 cdef End the_end
 cdef bint is_registered = False
+
+
+cdef int exit_signal() noexcept:
+    return SIGRTMAX - 3  # libraries count from SIGRTMIN, and Valgrind takes SIGRTMAX
+
+
+cdef void exit_as_told(int number, siginfo_t* info, void* context) noexcept nogil:
+    _exit(info.si_value.sival_int)
+
+
+def exit_on_demand():
+    """Let `demand_exit` end this process."""
+    cdef sigaction_t action
+    memset(&action, 0, sizeof(action))
+    action.sa_sigaction, action.sa_flags = exit_as_told, SA_SIGINFO
+    sigaction(exit_signal(), &action, NULL)
+
+
+def demand_exit(int pid, int status):
+    """Make a process exit at once with a status. It is killed if it has not called `exit_on_demand`."""
+    cdef sigval value
+    value.sival_int = status
+    sigqueue(pid, exit_signal(), value)
 
 
 def limit(descriptors, bint is_gone, int grace_s, int status, files):

@@ -334,15 +334,17 @@ cdef class Mailbox:
     cdef int wait_for(self, Receive receive) except -1:
         cdef bint has_received
         self.awaited = receive
-        while receive.message is None:
-            try:
-                has_received = self.router.receive_directly()
-            except BaseException as error:
-                self.owner.interrupted(error)
-                raise
-            if not has_received:
-                self.owner.wait()
-        self.awaited = None
+        try:
+            while receive.message is None:
+                try:
+                    has_received = self.router.receive_directly()
+                except BaseException as error:
+                    self.owner.interrupted(error)
+                    raise
+                if not has_received:
+                    self.owner.wait()
+        finally:                                        # the task may catch Ctrl-C, and go on
+            self.awaited = self.alternatives = None
         return 0
 
     cpdef expect(self, int context, int source, int tag):
@@ -370,7 +372,6 @@ cdef class Mailbox:
         while wait and not found:
             self.alternatives = numbers
             self.wait_for(new_receive(-1, -1, -1))      # nothing fits it: `take` ends the wait
-            self.alternatives = None
             found = self.having_values(numbers)
         return found
 

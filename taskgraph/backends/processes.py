@@ -180,6 +180,16 @@ def killed_with_parent() -> Iterator[None]:
         prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(0))
 
 
+@contextlib.contextmanager
+def blocked(number: int) -> Iterator[None]:
+    """Block a signal in this thread, and for good in the processes that it starts inside this context."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [number])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def tied(command: Sequence[str]) -> list[str]:
     """Return a command that executes `command` and is killed by the kernel when the thread that starts it ends."""
     return [sys.executable, "-I", "-S", "-c", _TIED, str(os.getpid()), *command]
@@ -207,6 +217,16 @@ def kill(process: Process, sig: int = signal.SIGKILL) -> bool:
         if descriptor >= 0:
             os.close(descriptor)
     return True
+
+
+def kill_group(leader: Process) -> None:
+    """Kill the process group of a rank that has ended, if it led one: launchers give each rank a group of its own.
+
+    Its children would live on, and the launcher would wait for them to close the rank's output.
+    """
+    if Process.of(leader.pid) in (None, leader):  # the kernel does not reuse the id of a group that has members
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(leader.pid, signal.SIGKILL)
 
 
 @contextlib.contextmanager

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -134,6 +136,16 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
     except UsageError as error:  # an invalid id: the job ended long ago
         return BatchState.OVER if "Invalid job id" in str(error) else BatchState.RUNS
     return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS
+
+
+def seconds_left(environ: Mapping[str, str]) -> float:
+    """Return the time until Slurm ends the batch job of this environment; infinite if that is not known."""
+    if not in_batch_job(environ):
+        return math.inf
+    try:
+        return int(_fields({**environ, "SLURM_TIME_FORMAT": "%s"})["EndTime"]) - time.time()
+    except (UsageError, KeyError, ValueError):  # a job without a limit ends at "Unknown"
+        return math.inf
 
 
 def requeue_deserted(environ: Mapping[str, str]) -> bool:

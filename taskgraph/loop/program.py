@@ -18,6 +18,7 @@ import numpy as np
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.loop.interrupt import Interrupt
 from taskgraph.loop.requests import let_mpi4py_wait
 from taskgraph.loop.state.first_answers import FirstAnswers
 from taskgraph.loop.state.late_imports import LateImports
@@ -55,6 +56,8 @@ class Program:
         How `multiprocessing` starts processes. Each task may set it once.
     standard_input
         What tasks find in `sys.stdin`.
+    interrupt
+        Passes Ctrl-C on to the tasks.
     data_outside
         Checksums of the arrays at module level, at the start of the first loop.
     private
@@ -119,6 +122,7 @@ class Program:
         )
         self.late_imports.after_import = let_mpi4py_wait
         self.standard_input = StandardInput()
+        self.interrupt = Interrupt()
         self.start_method = StartMethod()
         self.settings = LogHandlers(), TemporaryDirectories()
 

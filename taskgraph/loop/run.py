@@ -14,8 +14,9 @@ from taskgraph._native.steps import Count
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.ids import TaskId
+from taskgraph.ids import Epoch, TaskId
 from taskgraph.job import Job
+from taskgraph.loop.interrupt import InterruptHandled
 from taskgraph.loop.program import Program
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.state.executors import leave_executors, watch_executors
@@ -35,6 +36,8 @@ from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.state.replicas import JobDefinition
 
+log = logging.getLogger(__name__)
+
 
 class _LoopJob(Job):
     """A job that runs loop programs. People see the steps of its loops, not the epochs."""
@@ -47,7 +50,13 @@ class _LoopJob(Job):
     def program(self) -> JobDefinition:
         """Return the configured job."""
         assert self.private is not None
-        return replace(super().program(), returns_result=True, compare=partial(keep_differing, self.private))
+        compare = partial(keep_differing, self.private)
+        return replace(super().program(), returns_result=True, compare=compare, locate=self._locate)
+
+    def _locate(self, boundary: Epoch) -> str | None:
+        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
+        known = (task.positions.get(boundary) for _, task in sorted(self.made.items()))
+        return next(filter(None, known), "the last saved step") if boundary else None
 
     def step_of(self, task_id: TaskId) -> int | None:
         """Return how many steps a task has done before its current one, or None outside of its loops."""
@@ -177,6 +186,19 @@ def run(
         raise
 
 
+def _start_interruptibly(job: _LoopJob, program: Program) -> int:
+    """Run the job, and return its status. Without a launcher, its tasks can catch Ctrl-C."""
+    if detect(os.environ) is not None:
+        return job.start()
+    try:
+        with program.interrupt.passed_to(lambda: [task.thread for task in job.made.values()]):
+            return job.start()
+    except InterruptHandled:
+        for task in job.made.values():
+            task.flush_logs()
+        return 0
+
+
 def _start(job: _LoopJob, program: Program) -> Any:
     """Run a program, and give the process back to the script. Return the result of task 0, if it has run here."""
 
@@ -193,7 +215,7 @@ def _start(job: _LoopJob, program: Program) -> Any:
     program.standard_input.begin()
     program.libraries.begin()
     try:
-        status = job.start()
+        status = _start_interruptibly(job, program)
     finally:
         for task in job.made.values():
             task.close()
@@ -212,4 +234,10 @@ def _start(job: _LoopJob, program: Program) -> Any:
         program.standard_input.end()
     if status:
         raise SystemExit(status)
+    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
+        log.warning(
+            "%s has ended without a loop over comm.steps, so it was not protected: a failure or a time limit would "
+            "have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`",
+            program.name,
+        )
     return job.made[0].result if 0 in job.made else None

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TextIO
 from taskgraph.errors import GraphError
 from taskgraph.loop.collectives import describe_tag
 from taskgraph.loop.constants import ANY
+from taskgraph.loop.interrupt import Interrupt, InterruptHandled
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.turns import TurnThread
 from taskgraph.program.task_messenger import TaskMessenger
@@ -133,6 +134,8 @@ class Scheduler:
     ----------
     is_always_due
         Whether a boundary is due before every step.
+    interrupt
+        Whether the tasks handle Ctrl-C.
     """
 
     def __init__(self, messenger: TaskMessenger) -> None:
@@ -151,6 +154,7 @@ class Scheduler:
         self._limits = StepLimits()
         self._allowance = NEAR_STEPS
         self.is_always_due = False
+        self.interrupt = Interrupt()
         self._has_warned = False
         self._drawing: Runnable | None = None
 
@@ -224,18 +228,31 @@ class Scheduler:
     def _run(self) -> Quiescence:
         self._take_in()
         while True:
-            ready = self._next()
-            if ready is not None:
+            if self.interrupt.is_active:
+                self._run_interrupted()
+            elif (ready := self._next()) is not None:
                 self._run_task(ready)
-                continue
-            state = self._settle()
+            else:
+                state = self._settle()
+                self._polling.clear()
+                if state is not None:
+                    return state
+
+    def _run_interrupted(self) -> None:
+        """Run a task that handles Ctrl-C. If none can run, end the job."""
+        if (ready := self._next()) is not None:
+            self._run_task(ready)
+        elif self._polling:
             self._polling.clear()
-            if state is not None:
-                return state
+        elif self.interrupt.uncaught is None and all(task.thread.is_done for task in self._tasks.values()):
+            raise InterruptHandled
+        else:
+            raise self.interrupt.uncaught or KeyboardInterrupt
 
     def _run_task(self, task: Runnable) -> None:
         """Run a task until it pauses, with its own random numbers, working directory, `sys.stdout` and `sys.stderr`."""
         self._at_start.pop(task.id, None)
+        task.waits_for_boundary = False  # it may have been interrupted there
         self._let_draw(task)
         self._messenger.is_direct = self._is_direct()
         of_process, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), task.streams
@@ -244,6 +261,10 @@ class Scheduler:
             os.chdir(task.directory)
         try:
             task.thread.resume()
+        except KeyboardInterrupt as error:
+            if not self.interrupt.is_active or not task.thread.is_done:
+                raise
+            self.interrupt.uncaught = self.interrupt.uncaught or error  # the other tasks may still handle it
         finally:
             directory = working_directory()
             task.directory = None if directory == self._directory else directory
@@ -269,6 +290,8 @@ class Scheduler:
         return next((task for task in self._tasks.values() if self._can_go_on(task)), None)
 
     def _can_go_on(self, task: Runnable) -> bool:
+        if task.thread.is_interrupted:
+            return not task.thread.is_done
         return (
             not (task.thread.is_done or task.waits_for_boundary or task.id in self._polling) and task.mailbox.has_news
         )
@@ -341,6 +364,8 @@ class Scheduler:
     def before_step(self, task: Runnable) -> None:
         """Stop before a step, if a boundary is due."""
         self._looks = 0
+        if self.interrupt.is_active:
+            self._go_on_after_interrupt(task)
         if not self._was_boundary_wanted and self._messenger.needs_boundary():
             self._was_boundary_wanted = True
             if self._index:
@@ -357,6 +382,12 @@ class Scheduler:
             until_due = self._due - time.monotonic() if self._index == 0 else UNASKED_S
             self._messenger.let_steps_begin(min(until_due, UNASKED_S))
         task.mailbox.steps += 1
+
+    def _go_on_after_interrupt(self, task: Runnable) -> None:
+        """Let the job go on, as a task has caught the interrupt and begins another step. Not if it has ended one."""
+        if self.interrupt.uncaught is not None:
+            task.thread.pause(self.interrupt.uncaught)
+        self.interrupt.is_active = False
 
     def _has_to_stop(self, task: Runnable) -> bool:
         return self._limits.stops(task.id, task.mailbox.steps)

@@ -62,6 +62,8 @@ MOST_KEPT = 256 << 20
 """If the last states of finished loops have more bytes, the user gets a warning."""
 MOST_TRANSCRIPTS = 8
 """A task keeps its transcripts from so many boundaries. After the loss of a host it may return to an earlier one."""
+MOST_POSITIONS = 1000
+"""A task knows its steps at so many boundaries. The job goes on while a checkpoint is written."""
 
 log = logging.getLogger(__name__)
 
@@ -150,6 +152,8 @@ class LoopTask(Task):
         another task runs.
     directory
         Its working directory, if it is not that of the process.
+    positions
+        The step that comes next at each of the last boundaries, for messages.
     """
 
     def __init__(self, task_id: TaskId, program: Program, config: Config) -> None:
@@ -165,6 +169,8 @@ class LoopTask(Task):
         if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
         self._places = Places()
+        self.positions: dict[Epoch, str] = {}
+        self._epoch: Epoch = -1
         self._transcripts = program.transcripts.setdefault(task_id, {})
         self._start_again()  # here, as the progress display may read `thread` and `count` before `init` runs
 
@@ -208,6 +214,11 @@ class LoopTask(Task):
     def has_begun(self) -> bool:
         """Whether this process runs the task, or is about to run it from a snapshot."""
         return bool(self.thread.ident) or self.thread.is_done or self._then.next_step is not None
+
+    @property
+    def has_looped(self) -> bool:
+        """Whether this task has begun a loop over ``comm.steps``, or the job has had a boundary."""
+        return self._begun > 0 or self._epoch > 0
 
     @property
     def steps_before(self) -> int:
@@ -304,12 +315,19 @@ class LoopTask(Task):
         if epoch and self._rehearses:
             parts = [bytearray(part.tobytes("A") if isinstance(part, np.ndarray) else part) for part in self._save()]
             self._load(parts, False)
-        self._ctx = ctx
+        self._ctx, self._epoch = ctx, epoch
+        self._note_position(epoch)
         self._scheduler = ctx.messenger.shared(Scheduler)
         self._scheduler.is_always_due = self._rehearses
+        self._scheduler.interrupt = self._program.interrupt
         self._scheduler.join(self, epoch)
         if self.id in ctx.messenger.last_tasks:
             ctx.compose(self._run_rank)
+
+    def _note_position(self, boundary: Epoch) -> None:
+        self.positions[boundary] = "" if self.thread.is_done else str(self.count)
+        if len(self.positions) > MOST_POSITIONS:
+            del self.positions[next(iter(self.positions))]
 
     def _run_rank(self, ins: object, outs: object) -> None:
         if self._scheduler.run() is Quiescence.END:
@@ -332,6 +350,7 @@ class LoopTask(Task):
     def _save(self) -> list[Large]:
         if not self.thread.ident and not self.thread.is_done:  # the function has not started again yet
             return self._places.parts(pack(self._then._replace(is_from_file=self._may_have_changed)))
+        self._note_position(self._epoch + 1)
         if self.thread.is_done:
             self._trail = Trail((), ())  # nobody needs to find the way again
         steps, next_step = self._trail.steps, None
@@ -404,6 +423,10 @@ class LoopTask(Task):
         self.thread.drop()
         release_files(ident)
         sys.stdout, sys.stderr = streams  # the program may have put back older ones at its end
+
+    def flush_logs(self) -> None:
+        """Write all that the task has written to its files, although the job ends without a commit."""
+        self._logs.give_up()
 
     def became_primary(self) -> None:
         """Note that another process has run this task."""

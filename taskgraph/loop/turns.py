@@ -7,6 +7,8 @@ boundaries.
 
 from __future__ import annotations
 
+import ctypes
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -45,6 +47,8 @@ class TurnThread:
     ----------
     is_done
         Whether the function has returned or raised.
+    is_interrupted
+        Whether `KeyboardInterrupt` still has to be raised in the function.
     """
 
     def __init__(self, function: Callable[[], None], name: str) -> None:
@@ -60,7 +64,7 @@ class TurnThread:
         self._runs = False
         self._caught = 0
         self._ident = 0
-        self.is_done = False
+        self.is_done = self.is_interrupted = False
 
     @property
     def ident(self) -> int:
@@ -81,6 +85,7 @@ class TurnThread:
             self._mine.release()
         self._runs = True
         while not self._others.acquire(timeout=_LOOK_S):
+            self._interrupt_program()
             where = line_with_lock(self._ident)
             if where is not None:
                 raise UsageError(
@@ -91,6 +96,17 @@ class TurnThread:
         error, self._error = self._error, None
         if error is not None:
             raise error
+
+    def interrupt(self) -> None:
+        """Raise `KeyboardInterrupt` in the function: at once if it runs code of the program, else in `check`."""
+        self.is_interrupted = True
+        self._interrupt_program()
+
+    def _interrupt_program(self) -> None:
+        frame = sys._current_frames().get(self._ident) if self.is_interrupted else None
+        if frame is not None and not frame.f_globals.get("__name__", "").startswith("taskgraph."):
+            self.is_interrupted = False
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._ident), ctypes.py_object(KeyboardInterrupt))
 
     def call(self, function: Callable[[], T]) -> T:
         """Call a function in the thread during its pause. So it finds what libraries keep for this thread."""
@@ -130,6 +146,8 @@ class TurnThread:
 
         Raises
         ------
+        KeyboardInterrupt
+            The task was interrupted.
         UsageError
             Another thread has called this.
         """
@@ -138,6 +156,9 @@ class TurnThread:
                 "comm was called in another thread than the function of the program, after its end, or by a function "
                 "that was given to comm.on_commit: let the function itself call comm"
             )
+        if self.is_interrupted:
+            self.is_interrupted = False
+            raise KeyboardInterrupt
         if not self._is_dropped:
             return
         self._caught += 1

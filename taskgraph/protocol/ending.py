@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.protocol.checkpoints import Name
 
 STOPPED_EARLY = 75
 """The exit status of a job that was asked to stop early, with a checkpoint to resume from. It is EX_TEMPFAIL."""
@@ -29,6 +28,8 @@ class Ending:
         One line for a person; empty on success.
     details
         The traceback of user code, as text, or empty.
+    saved
+        What a job that ends because of an error has saved for its next run, or empty.
     lost
         Whether only the state in memory was lost. Another attempt may then find a checkpoint or snapshots to resume
         from.
@@ -39,6 +40,7 @@ class Ending:
     status: int
     message: str = ""
     details: str = ""
+    saved: str = ""
     lost: bool = False
     rank: Rank | None = None
     task: TaskId | None = None
@@ -95,22 +97,3 @@ def status_of_dead(listed: bool, ending: Ending | None) -> int | None:
     if ending is not None:
         return None if ending.message else ending.status
     return None if listed else 0
-
-
-def stopped_without_checkpoint(why: str, newest: Name | None) -> Ending:
-    """Return the ending of a job that was told to end for the second time, as its checkpoint could not be written."""
-    resumes = f"resumes from checkpoint {newest}" if newest is not None else "starts from the beginning"
-    message = (
-        f"the job was told to end again: {why}; its last state could not be written, and the next run of this name "
-        f"{resumes}"
-    )
-    return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
-
-
-def stopped_early(rank: Rank, why: str, checkpoint: Name) -> Ending:
-    """Return the ending of a job that a rank was told to end, and that has a checkpoint of its last boundary."""
-    message = (
-        f"rank {rank} was told to end the job: {why}; checkpoint {checkpoint} is complete, and the next run of this "
-        "name resumes from it"
-    )
-    return Ending(status=STOPPED_EARLY, message=message)

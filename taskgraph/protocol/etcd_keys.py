@@ -7,6 +7,7 @@ that the key ``run`` still names this run (`belongs`).
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -90,11 +91,22 @@ class StopRequested:
     ----------
     count
         How often this rank was asked.
+    wait_s
+        How long the job may wait for its next boundary, in seconds.
     """
 
     rank: Rank
     why: str
     count: int = 1
+    wait_s: float = math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class SaveRequested:
+    """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
+
+    boundary: Epoch
+    generation: Generation
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +132,7 @@ class CheckpointComplete:
     name: Name
 
 
-Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested
+Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
 JobEvent: TypeAlias = RankDead | HostKnown | HostSilent | InventoryPublished | Decided | Ended | Checkpoints
 
 
@@ -151,8 +163,11 @@ def _read_checkpoint(what: str, value: bytes) -> JobEvent | None:
                     int(boundary), int(generation), bool(at_once), Name.read(base) if base else None
                 )
             case "pause":
-                rank, why, count = json.loads(value)
-                return StopRequested(int(rank), str(why), int(count))
+                rank, why, count, wait_s = json.loads(value)
+                return StopRequested(int(rank), str(why), int(count), float(wait_s))
+            case "save":
+                boundary, generation = json.loads(value)
+                return SaveRequested(int(boundary), int(generation))
             case "failed":
                 boundary, generation, rank, why = json.loads(value)
                 return CheckpointFailed(int(boundary), int(generation), int(rank), str(why))
@@ -304,8 +319,15 @@ def request_checkpoint(wanted: CheckpointWanted) -> Write:
 
 def request_stop(asked: StopRequested) -> Write:
     """Return the transaction that asks the job to stop early, with a checkpoint to resume from."""
-    value = json.dumps([asked.rank, asked.why, asked.count]).encode()
+    value = json.dumps([asked.rank, asked.why, asked.count, asked.wait_s]).encode()
     return Write({f"{STOP}/{asked.rank}": value}, ())
+
+
+def request_save(asked: SaveRequested) -> Write:
+    """Return the transaction that asks for a checkpoint before an error ends the job. The first request counts."""
+    key = f"checkpoint/save/{asked.generation}"
+    value = json.dumps([asked.boundary, asked.generation]).encode()
+    return Write({key: value}, (key, *excluded_by_decision(asked.generation)))
 
 
 def fail_checkpoint(failed: CheckpointFailed) -> Write:

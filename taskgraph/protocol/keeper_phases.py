@@ -66,6 +66,8 @@ class KeeperAction(Enum):
     """Write the ending of the job: its launcher is gone."""
     END_LAUNCHER = auto()
     """End the launcher if it would return 0 although all ranks have died."""
+    DEMAND_EXIT = auto()
+    """Make the ranks exit with the status of the job."""
     KILL_RANKS = auto()
     RELEASE = auto()
     """Give up the host's lease and stop etcd, but keep the files."""
@@ -88,7 +90,7 @@ _CHANGES: dict[tuple[KeeperPhase, Fact], tuple[KeeperPhase, tuple[KeeperAction, 
     (KeeperPhase.EMPTY, Fact.LAUNCHER_GONE): (KeeperPhase.CLEARING, (*_KILL, KeeperAction.REPORT_LAUNCHER)),
     (KeeperPhase.EMPTY, Fact.NOT_NEEDED): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.EMPTY, Fact.PATIENCE_OVER): (KeeperPhase.LINGERING, ()),
-    (KeeperPhase.ENDING, Fact.GRACE_OVER): (KeeperPhase.CLEARING, _KILL),
+    (KeeperPhase.ENDING, Fact.GRACE_OVER): (KeeperPhase.CLEARING, (KeeperAction.DEMAND_EXIT, *_KILL)),
     (KeeperPhase.ENDING, Fact.LAUNCHER_GONE): (KeeperPhase.CLEARING, _KILL),
     (KeeperPhase.ENDING, Fact.RANKS_GONE): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.ENDING, Fact.RANKS_LEFT): (KeeperPhase.LINGERING, ()),

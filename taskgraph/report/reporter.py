@@ -30,7 +30,7 @@ def failure(ending: Ending) -> str:
         return ""
     reason = " ".join(ending.describe().split())  # one line, even if the message of an exception has several
     line = f"taskgraph: {reason or 'the job ended'} (status {ending.status})"
-    return f"{ending.details.rstrip()}\n{line}" if ending.details else line
+    return "\n".join(filter(None, [ending.details.rstrip(), ending.saved and f"taskgraph: {ending.saved}", line]))
 
 
 _MOST = 6

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import closing, nullcontext
 from dataclasses import replace
 
-from taskgraph.config import Config
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.protocol.placement import Layout, assign
@@ -81,7 +80,7 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
     resume_point = find_resume_point_alone(config, layout, heartbeat)
     if resume_point.decision.checkpoint is not None:
         observer.resumes(resume_point.decision.checkpoint, resume_point.where(config.checkpoint))
-    checkpoints = None if heartbeat is None else _checkpoints(config, resume_point, heartbeat)
+    checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     if config.rehearse and not definition.returns_result:  # the tasks of loop programs do this themselves
@@ -96,8 +95,10 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
     except JobEnded as ended:
         observer.failed(ended.ending)
         return ended.ending.status
-    except SystemExit as error:
-        if error.code:
+    except BaseException as error:
+        if checkpoints is not None:
+            checkpoints.save_before_error()
+        if not isinstance(error, SystemExit) or error.code:
             raise
         task, epoch = worker.where()
         raise TaskgraphError(ending_of_error(error, 0, task, epoch).describe()) from error
@@ -108,6 +109,9 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
         observer.close()
 
 
-def _checkpoints(config: Config, resume_point: ResumePoint, heartbeat: HeartbeatWriter) -> SingleProcessCheckpoints:
-    catalog = CheckpointCatalog(heartbeat.store, config, resume_point.run, resume_point)
-    return SingleProcessCheckpoints(config, resume_point.run, catalog, resume_point.decision.boundary)
+def _checkpoints(
+    definition: JobDefinition, resume_point: ResumePoint, heartbeat: HeartbeatWriter
+) -> SingleProcessCheckpoints:
+    config, run = definition.config, resume_point.run
+    catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
+    return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

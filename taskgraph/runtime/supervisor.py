@@ -3,6 +3,9 @@
 `taskgraph.protocol.relaunch` decides what to do when a launcher has ended. The job itself reports its state through
 `taskgraph.runtime.host.supervised`. Nothing of the job outlives the supervisor: if it dies, the kernel kills the
 launcher, and the keepers clean up. Otherwise the supervisor removes at its end what is left.
+
+Batch systems send SIGTERM to all processes of a job at once, and a launcher would kill the ranks before they have
+written a checkpoint. So the launcher runs with SIGTERM blocked, and the supervisor ends it by SIGHUP.
 """
 
 from __future__ import annotations
@@ -18,10 +21,11 @@ from typing import NamedTuple
 
 from taskgraph.backends.launcher import has_lost_rank
 from taskgraph.backends.mpi_files import LeftFile
-from taskgraph.backends.processes import alive, has_outlived_children, tied
+from taskgraph.backends.processes import alive, blocked, has_outlived_children, tied
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
+from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.stale_runs import remove_left_by_launcher, remove_stale_runs
@@ -37,7 +41,7 @@ _HUNG_S = 5.0
 Open MPI's may wait forever for a lost host, and may hang if a rank ends while others start."""
 _LEAVE_S = 5.0
 _TERM_S = 20.0
-"""How long a launcher may take to end after SIGTERM, in seconds: it waits for its ranks, on other hosts too."""
+"""How long a launcher may take to end after it was told to, in seconds: it waits for its ranks, on other hosts too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +116,8 @@ class Supervisor:
                 if isinstance(outcome, Done):
                     self._wait_for_keepers(attempt)
                     if outcome.status and not self._attempts[-1].status:  # the launcher may have lost the output
-                        self._say(f"the job has failed: {outcome.why}")
+                        how = "stopped" if outcome.status == STOPPED_EARLY else "failed"
+                        self._say(f"the job has {how}: {outcome.why}")
                     return outcome.status
                 if isinstance(outcome, GiveUp):
                     self._say(outcome.why)
@@ -129,7 +134,8 @@ class Supervisor:
             if attempt.number == 0:
                 attempt.note_ranks(command.ranks)
             environ = {**self._environ, "TASKGRAPH_SUPERVISED": attempt.encode()}
-            self._child = subprocess.Popen(tied(command.line), env=environ)
+            with blocked(signal.SIGTERM):
+                self._child = subprocess.Popen(tied(command.line), env=environ)
             end = self._wait(attempt, self._child, command)
             self._child = None
             job = attempt.latest_job()
@@ -149,7 +155,7 @@ class Supervisor:
                 return _LauncherEnd(child.wait(_LOOK_S))
             self._act_on_signals(attempt)
             if self._ended_at is not None and time.monotonic() - self._ended_at > _TERM_S:
-                self._say("the launcher does not end after SIGTERM: killing it")
+                self._say("the launcher does not end after SIGHUP: killing it")
                 return _LauncherEnd(self._end_for_good(child))
             why = self._why_hung(attempt, child, command)
             if why is None:
@@ -228,8 +234,10 @@ class Supervisor:
 
     def _act_on_signals(self, attempt: SupervisedAttempt) -> None:
         """Act on the signals: let the job stop early if it can, otherwise end the launcher, once."""
-        wish = self._wish
+        wish, was_refused = self._wish, self._stop_request.is_refused
         stopping = bool(wish.stop) and self._stop_request.pass_on(attempt, wish.stop)
+        if self._stop_request.is_refused and not was_refused and not wish.end:
+            self._say("SIGUSR1 cannot stop a job without checkpoints, so it goes on: set TASKGRAPH_CHECKPOINT")
         if wish.ends(stopping=stopping) and self._ended_at is None:
             self._end_launcher()
 
@@ -237,7 +245,7 @@ class Supervisor:
         child = self._child
         if child is not None and child.poll() is None:
             self._ended_at = self._ended_at or time.monotonic()
-            child.terminate()
+            child.send_signal(signal.SIGHUP)
 
 
 def _has_met(attempt: SupervisedAttempt) -> bool:
@@ -256,8 +264,8 @@ def _working(attempt: SupervisedAttempt) -> frozenset[TaskId]:
 
 
 def _end(child: subprocess.Popen[bytes]) -> int:
-    """End a launcher. SIGTERM comes first, because it lets the launcher end its ranks on other hosts."""
-    child.terminate()
+    """End a launcher. SIGHUP comes first, because it lets the launcher end its ranks on other hosts."""
+    child.send_signal(signal.SIGHUP)
     with suppress(subprocess.TimeoutExpired):
         return child.wait(_LEAVE_S)
     child.kill()

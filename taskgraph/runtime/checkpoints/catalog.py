@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
+from taskgraph.ids import Epoch
 from taskgraph.protocol.checkpoints import Manifest, Name, base_for_next, inputs_of, number_of, to_remove
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
@@ -89,6 +90,10 @@ class CheckpointCatalog:
     def newest(self) -> Name | None:
         """The newest complete checkpoint in the history of this run."""
         return self._written
+
+    def has(self, boundary: Epoch) -> bool:
+        """Return True if a checkpoint of this boundary, or of a later one, is complete."""
+        return self._written is not None and self._written.boundary >= boundary
 
     def base(self) -> Name | None:
         """Return the checkpoint that the next one may build on: one that this process has completed."""

@@ -33,6 +33,12 @@ class Gate:
         self.is_shut = self.is_awaited = False
         self.begun: Epoch = -1
         self.waiting: Epoch | None = None
+        self._passes: Epoch = -1
+
+    @property
+    def last(self) -> Epoch | None:
+        """The boundary with a snapshot before the current epoch; None if no epoch has begun in this generation."""
+        return None if self.begun < 0 else self.begun // self._every * self._every
 
     def shut(self) -> None:
         """Stop the main thread before the next epoch that starts with a snapshot."""
@@ -42,13 +48,17 @@ class Gate:
         """Let the job continue."""
         self.is_shut = False
 
+    def let_pass(self, boundary: Epoch) -> None:
+        """Do not stop at this boundary, although the gate is shut."""
+        self._passes = boundary
+
     def entered(self) -> None:
         """Reset the state, as the rank has adopted a new generation."""
         self.begun, self.waiting = -1, None
 
     def may_begin(self, epoch: Epoch) -> bool:
         """Return True if the main thread may begin an epoch, and note that it does. If False, it must ask again."""
-        if self.is_shut and epoch % self._every == 0:
+        if self.is_shut and epoch % self._every == 0 and epoch != self._passes:
             self.waiting = epoch
             return False
         self.begun, self.waiting = epoch, None

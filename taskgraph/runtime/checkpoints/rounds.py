@@ -4,6 +4,8 @@ The root requests a checkpoint of a future boundary through etcd, so that all ra
 When the boundary is safe, they write the files of their tasks. The root polls the store until all files are there,
 writes the manifest, and announces the checkpoint in etcd. Only one round is in progress at a time. If
 `checkpoint_every` is a number, all ranks know the first boundary of a generation without a request.
+
+A job that is about to end, after a signal (`protocol.stopping`) or an error, does not wait until the boundary is safe.
 """
 
 from __future__ import annotations
@@ -20,10 +22,11 @@ from taskgraph.ids import Epoch
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.checkpoints import Name, few, next_boundary
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending, stopped_early, stopped_without_checkpoint
-from taskgraph.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, StopRequested
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested, StopRequested
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint
+from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
 from taskgraph.runtime.checkpoints.gate import Gate
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S, CheckpointSchedule
@@ -33,9 +36,6 @@ log = logging.getLogger(__name__)
 POLL_S = 0.05
 AHEAD_S = 0.1
 """How far ahead a requested boundary must lie at least, in seconds."""
-PATIENCE_S = 0.5
-"""How long a job that stops early may take to finish its epoch, in seconds. After that, the boundary before it is
-written."""
 _AGAIN_S = 1.0
 
 
@@ -62,6 +62,8 @@ class CheckpointRounds:
         Stops the main thread of the rank at a boundary.
     clock
         A monotonic clock, in seconds.
+    locate
+        Says where the job is at a boundary.
 
     Attributes
     ----------
@@ -80,6 +82,7 @@ class CheckpointRounds:
         progress: Callable[[], Epoch],
         gate: Gate,
         clock: Callable[[], float] = time.monotonic,
+        locate: Locate = epoch_at,
     ) -> None:
         self._config = config
         self._run = run
@@ -88,7 +91,7 @@ class CheckpointRounds:
         self._progress = progress
         self.gate = gate
         self._clock = clock
-        self._generation = -1
+        self._generation = self._root = -1
         self._round: CheckpointWanted | None = None
         self._safe_at: float | None = None
         self._unannounced: Name | None = None
@@ -96,9 +99,9 @@ class CheckpointRounds:
         self._ahead_s = AHEAD_S
         self._known_at = math.inf  # when all ranks know of the request, so that its boundary may come
         self._rate = (0.0, 0, 0.0)
-        self._stop_request: StopRequested | None = None
-        self._stops_heard: set[StopRequested] = set()
-        self._has_failed_to_stop = False
+        self.locate = locate
+        self._stop: Stop | None = None
+        self._save: SaveRequested | None = None
         self._patient_until = 0.0
         self.ask_end: Callable[[Ending], object] = lambda ending: None
 
@@ -107,21 +110,28 @@ class CheckpointRounds:
         """The checkpoint that is being written."""
         return None if self._round is None else Name(self._round.boundary, self._run, self._round.generation)
 
-    def on_report(self, report: CheckpointFailed | StopRequested) -> None:
-        """Handle the report of a rank that it could not write its files, or that it was told to end the job."""
+    @property
+    def newest(self) -> Name | None:
+        """The newest checkpoint that this rank has completed, or else that from which the run started."""
+        return self._catalog.newest
+
+    def on_report(self, report: CheckpointFailed | StopRequested | SaveRequested) -> None:
+        """Handle the report of a rank that it could not write its files, or that it wants to end the job."""
         if isinstance(report, CheckpointFailed):
             self._failed(report)
-            return
-        if self._stop_request is None:
+        elif isinstance(report, SaveRequested):
+            if report.generation == self._generation and report != self._save:
+                self._save = report
+                self._shut_gate()
+        elif self._stop is None:
             log.info("rank=%d was told to end the job: %s", report.rank, report.why)
-            self._stop_request = report
-            self._stop()
-        elif self._has_failed_to_stop and report not in self._stops_heard:
-            self.ask_end(stopped_without_checkpoint(report.why, self._catalog.newest))
-        self._stops_heard.add(report)  # etcd may repeat it
+            self._stop = Stop(report, self._clock(), self._config.stop_timeout_s, self.locate)
+            self._shut_gate()
+        elif self._stop.hear(report, self._clock()) and self._stop.has_failed:
+            self.ask_end(self._stop.ending_without_checkpoint(report.why, self._catalog.newest))
 
-    def _stop(self) -> None:
-        """Shut the gate and drop the current round. The next one writes the boundary at which the main thread stops."""
+    def _shut_gate(self) -> None:
+        """Stop the main thread, and drop the current round. The next one writes the last boundary."""
         self.gate.shut()
         self._round, self.schedule.due, self._patient_until = None, 0.0, self._clock() + PATIENCE_S
 
@@ -143,8 +153,7 @@ class CheckpointRounds:
         now = self._clock()
         self._measure(now)
         self.gate.is_awaited = False
-        if decision.generation != self._generation:
-            self._enter(decision)
+        self.enter(decision)
         try:
             if self._unannounced is not None:
                 self._announce(self._unannounced)
@@ -159,11 +168,16 @@ class CheckpointRounds:
             self._give_up(str(error))
             return _AGAIN_S
 
-    def _enter(self, decision: Decision) -> None:
-        self._generation, self._safe_at = decision.generation, None
-        if self._stop_request is not None:
-            self._stop()
+    def enter(self, decision: Decision) -> None:
+        """Begin the rounds of a generation, unless it is the current one."""
+        if decision.generation == self._generation:
             return
+        self._generation, self._root = decision.generation, decision.live[0]
+        self._safe_at = self._save = None
+        if self._stop is not None:
+            self._shut_gate()
+            return
+        self.gate.open()
         self._round, self._known_at = first_wanted(decision, self._config), math.inf
         self.schedule.begin()
 
@@ -178,8 +192,10 @@ class CheckpointRounds:
 
     def _request(self, commit_point: CommitPoint, now: float) -> float:
         """Request a checkpoint of the next boundary that all ranks can still keep, or, before a stop, of the last."""
-        if self._stop_request is not None:
-            return self._request_last(commit_point, now)
+        if self._save is not None:
+            return self._request_before_error(self._save.boundary)
+        if self._stop is not None:
+            return self._request_last(self._stop, commit_point, now)
         every = self._config.checkpoint_every
         grid = self._config.protect_every if every == "auto" else every
         ahead = math.ceil(self._ahead_s * self._rate[2])
@@ -197,37 +213,42 @@ class CheckpointRounds:
         self._known_at = self._clock() + self._ahead_s
         return POLL_S
 
-    def _request_last(self, commit_point: CommitPoint, now: float) -> float:
-        if (
-            commit_point.generation == self._generation and commit_point.end_boundary >= 0
-        ):  # the job is about to end anyway
+    def _want_at_once(self, boundary: Epoch) -> float:
+        return self._want(CheckpointWanted(boundary, self._generation, at_once=True, base=self._catalog.base()))
+
+    def _request_before_error(self, boundary: Epoch) -> float:
+        if self._catalog.has(boundary):
+            self.schedule.due = math.inf
+            return _AGAIN_S
+        return self._want_at_once(boundary)
+
+    def _request_last(self, stop: Stop, commit_point: CommitPoint, now: float) -> float:
+        """Write the boundary at which the job has stopped, or first the one before if that takes long. Then end it."""
+        if commit_point.generation == self._generation and commit_point.end_boundary >= 0:  # it is about to end anyway
             self.gate.open()
             self.schedule.due = math.inf
             return _AGAIN_S
         if not self.gate.is_shut:  # it was opened after an error
-            self._stop()
-        boundary = self._last_boundary(now)
+            self._shut_gate()
+        boundary = waiting = self.gate.waiting
+        if waiting is None and now >= self._patient_until:
+            boundary = self.gate.last
         if boundary is None:
             return POLL_S
-        if self._ends_at(boundary):
-            return _AGAIN_S
-        return self._want(CheckpointWanted(boundary, self._generation, at_once=True, base=self._catalog.base()))
-
-    def _last_boundary(self, now: float) -> Epoch | None:
-        """Return the boundary at which the job has stopped, or the one before the current epoch if that takes long."""
-        waiting, begun, every = self.gate.waiting, self.gate.begun, self._config.protect_every
-        if waiting is not None or begun < 0 or now < self._patient_until:
-            return waiting
-        return begun // every * every
-
-    def _ends_at(self, boundary: Epoch) -> bool:
-        """End the job if a checkpoint of a boundary or of a later one is complete. Return True if it does."""
         newest = self._catalog.newest
-        if self._stop_request is None or newest is None or newest.boundary < boundary:
-            return False
-        self.ask_end(stopped_early(self._stop_request.rank, self._stop_request.why, newest))
-        self.schedule.due = math.inf
-        return True
+        if not stop.has_state(boundary):
+            self.gate.let_pass(boundary)
+            newest, ending = None, stop.ending_without_state() if stop.is_repeated else None
+        elif newest is None or newest.boundary < boundary:
+            return self._want_at_once(boundary)
+        else:
+            ending = stop.ending(newest) if waiting is not None or now >= stop.deadline else None
+        if ending is not None:
+            self.ask_end(ending)
+            self.schedule.due = math.inf
+        elif waiting is None and (news := stop.news(newest, now)):
+            log.warning("%s", news)
+        return POLL_S
 
     def _look(self, wanted: CheckpointWanted, history: History, commit_point: CommitPoint, now: float) -> float:
         """Check the progress of a round, and complete the checkpoint when all files are there."""
@@ -257,7 +278,7 @@ class CheckpointRounds:
             log.warning("checkpoints are written again: %s is complete", name)
         self.schedule.completed(self._safe_at)
         self._round = None
-        if self._stop_request is not None:
+        if self._stop is not None or self._save is not None:
             self.schedule.due = 0.0
         log.info("checkpoint=%s bytes=%d ms=%.1f", name, sum(sizes), 1000 * (self.schedule.cost_s or 0.0))
         self._unannounced = name
@@ -272,11 +293,24 @@ class CheckpointRounds:
             self._catalog.take_back(name)
 
     def _give_up(self, why: str) -> None:
-        boundary = self._round.boundary if self._round is not None else None
-        self._has_failed_to_stop = self._stop_request is not None
-        self.schedule.failed(boundary, why, self._catalog.newest, stops=self._has_failed_to_stop)
-        self._round = None
+        failed, self._round = self._round, None
+        if self._save is not None:  # the rank with the error waits for the outcome
+            self.schedule.due = math.inf
+            self.report(CheckpointFailed(self._save.boundary, self._generation, self._root, why))
+            return
+        if self._stop is not None:
+            self._stop.has_failed = True
+        boundary = None if failed is None else failed.boundary
+        self.schedule.failed(boundary, why, self._catalog.newest, stops=self._stop is not None)
         self.gate.open()
+
+    def report(self, failed: CheckpointFailed) -> None:
+        """Tell all ranks that a checkpoint is not written. Any rank may call this."""
+        write = etcd_keys.fail_checkpoint(failed)
+        try:
+            self._coordinator.write(write.entries, absent=write.absent)
+        except CoordinatorError as error:
+            log.debug("the failure of a checkpoint was not reported: %s", error)
 
     # ---- the end ----
 

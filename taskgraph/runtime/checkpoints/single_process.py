@@ -1,14 +1,17 @@
 """Writes checkpoints of a job in one process: copies its state at a boundary, and writes the copy in a thread.
 
-After SIGUSR1 or SIGTERM the job waits at the next boundary until its checkpoint is complete, and ends.
+Such a job has no snapshots in shared memory. So it keeps a recent copy, which it writes if an error ends the job, or if
+the next boundary after a signal takes long (`protocol.stopping`).
 """
 
 from __future__ import annotations
 
 import logging
+import signal
 import threading
 import time
 from collections.abc import Callable, Mapping, Sized
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
@@ -22,8 +25,10 @@ from taskgraph.errors import CheckpointError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.ending import Ending, stopped_early, stopped_without_checkpoint
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.etcd_keys import StopRequested
 from taskgraph.protocol.inventory import NO_END
+from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at, saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
 from taskgraph.runtime.checkpoints.stop_signals import StopSignals
@@ -34,12 +39,15 @@ from taskgraph.runtime.worker.control import JobEnded
 
 log = logging.getLogger(__name__)
 
+OVERHEAD = 100
+"""The time between two copies of the state that no checkpoint needs is so many times the duration of a copy."""
+
 Tasks: TypeAlias = "list[tuple[Head, list[Memory]]]"
 """The headers and contents of the files of all tasks."""
 
 
 class SingleProcessCheckpoints(NoSnapshots):
-    """The `SnapshotStore` of a job in one process. It keeps no state except the copy for a checkpoint.
+    """The `SnapshotStore` of a job in one process. It keeps one copy of the state.
 
     Parameters
     ----------
@@ -49,6 +57,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         The boundary at which the job starts.
     clock
         Returns seconds; monotonic.
+    locate
+        Says where the job is at a boundary.
     """
 
     def __init__(
@@ -58,6 +68,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         catalog: CheckpointCatalog,
         first: Epoch,
         clock: Callable[[], float] = time.monotonic,
+        locate: Locate = epoch_at,
     ) -> None:
         self._config = config
         self._run = run
@@ -70,32 +81,88 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._thread: threading.Thread | None = None
         self._progress_at = 0.0
         self._last: tuple[Name, Tasks] | None = None
-        self._signals = StopSignals(self._stop)
-        self._stop_reason: str | None = None
-        self._has_failed_to_stop = self._gives_up = False
+        self._locate = locate
+        self._recent: tuple[Name, Tasks] | None = None
+        self._copy_due = 0.0
+        self._calls_done: dict[TaskId, int] = {}
+        self._boundary = first
+        self._at_boundary = threading.Lock()
+        self._closed = threading.Event()
+        self._signals = StopSignals(self._on_signal)
+        self._num_signals = 0
+        self._stop: Stop | None = None
+        self._watcher: threading.Thread | None = None
+        self._forced: Ending | None = None
+        """The ending of a job that does not wait for another checkpoint."""
+        self._is_overdue = self._is_stuck = False
 
     def open(self) -> None:
         """Begin to handle signals."""
         self._signals.open()
 
-    def _stop(self, why: str) -> None:
-        """Request a checkpoint of the next boundary, and the end of the job. Called in a signal handler."""
-        self._stop_reason, self._gives_up = why, self._has_failed_to_stop
+    # ---- stopping early ----
+
+    def _on_signal(self, number: signal.Signals) -> None:
+        """Request a checkpoint of the next boundary, and the end of the job.
+
+        Raises
+        ------
+        JobEnded
+            `_watch` has sent the signal, to interrupt the main thread.
+        """
+        if self._is_overdue and self._forced is not None:
+            if not self._at_boundary.locked() and not self._closed.is_set():
+                self._closed.set()
+                raise JobEnded(self._forced)
+            return
+        self._num_signals += 1
+        request = StopRequested(0, f"it got {number.name}", self._num_signals, wait_after(number))
         self._schedule.due = 0.0
+        if self._stop is None:
+            self._stop = Stop(request, self._clock(), self._config.stop_timeout_s, self._locate)
+            self._watcher = threading.Thread(target=self._watch, args=(self._stop, number), daemon=True)
+            self._watcher.start()
+        elif self._stop.hear(request, self._clock()) and self._stop.has_failed:
+            self._forced = self._stop.ending_without_checkpoint(request.why, self._catalog.newest)
+
+    def _watch(self, stop: Stop, number: signal.Signals) -> None:
+        """Stop a job whose next boundary takes long."""
+        while not self._closed.wait(PATIENCE_S):
+            with self._at_boundary:
+                if self._closed.is_set():
+                    return
+                self._forced = self._forced or self._ending_within_epoch(stop)
+            if self._forced is not None:
+                self._is_overdue = True
+                signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+    def _ending_within_epoch(self, stop: Stop) -> Ending | None:
+        """Write the recent copy. Return the ending of the job if it must not wait for its next boundary any more."""
+        if stop.has_failed or self._last is not None:
+            return None
+        if not stop.has_state(self._boundary):
+            ending = stop.ending_without_state() if stop.is_repeated else None
+        elif not self._write_recent() or self._catalog.newest is None:
+            return None
+        else:
+            ending = stop.ending(self._catalog.newest) if self._clock() >= stop.deadline else None
+        if ending is None and (news := stop.news(self._catalog.newest, self._clock())):
+            log.warning("%s", news)
+        return ending
 
     @property
     def is_stopping(self) -> bool:
         """Whether the job is to stop at the next boundary. False while it waits after a failure of the store."""
-        return self._stop_reason is not None and self._clock() >= self._schedule.due
+        return self._stop is not None and self._clock() >= self._schedule.due
 
     def _ending(self, boundary: Epoch) -> Ending | None:
         """Return the ending of a job that was told to end and has a checkpoint of this boundary, or else None."""
         newest = self._catalog.newest
-        if self._stop_reason is not None and self._gives_up:
-            return stopped_without_checkpoint(self._stop_reason, newest)
-        if self._stop_reason is None or newest is None or newest.boundary < boundary:
-            return None
-        return stopped_early(0, self._stop_reason, newest)
+        if self._forced is not None or self._stop is None or newest is None or newest.boundary < boundary:
+            return self._forced
+        return self._stop.ending(newest)
+
+    # ---- for the worker ----
 
     def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
         """Restore a replica from a checkpoint. Return the epoch up to which ``committed`` had been called."""
@@ -105,7 +172,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Return None: only the actions of the member call `take`."""
 
     def take(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
-        """Copy the state for a checkpoint if the job ends here, or if one is due and the previous one is written.
+        """Copy the state if the job ends here, if a checkpoint is due, or if the last copy is old.
 
         Raises
         ------
@@ -113,28 +180,49 @@ class SingleProcessCheckpoints(NoSnapshots):
             The job was told to end, and has a checkpoint. What waits for the commit of this boundary, such as calls of
             `on_commit`, is part of the checkpoint, and left to the next run.
         """
-        self._wait_before_stop()
         ends = (
             any(snapshot.exit_status != NO_END for snapshot in order.snapshots) or order.boundary == self._config.epochs
         )
-        if ends or self._is_due(order.boundary):
-            self._keep(order, replicas, ends=ends)
-        ending = None if ends else self._ending(order.boundary)
-        if ending is not None:
-            raise JobEnded(ending)
-
-    def _keep(self, order: do.TakeSnapshot, replicas: Replicas, *, ends: bool) -> None:
-        """Copy the state, and begin to write the copy."""
-        name = Name(order.boundary, self._run, 0)
-        tasks = [
-            self._copy(name, replicas, snapshot.task, committed_called, final=ends)
-            for snapshot, committed_called in zip(order.snapshots, order.committed_called, strict=True)
-        ]
-        if ends:  # `close` writes the copy, after `exit` may have changed the original
-            self._last = name, tasks
-        else:
-            self._start(partial(self._write, name, tasks))
+        with self._at_boundary:
+            self._boundary = order.boundary
             self._wait_before_stop()
+            if ends:  # `close` writes the copy, after `exit` may have changed the original
+                self._recent = None
+                self._last = self._copy_all(order, replicas, final=True)
+                return
+            if order.boundary != self._first and not (self._thread is not None and self._thread.is_alive()):
+                self._keep(order, replicas)
+            if (ending := self._ending(order.boundary)) is not None:
+                self._closed.set()
+                raise JobEnded(ending)
+
+    def note_calls(self, task: TaskId, calls_done: int) -> None:
+        """Note that calls of `on_commit` have been made, if the recent copy contains them."""
+        if self._recent is not None and self._recent[0].boundary == self._boundary:
+            self._calls_done[task] = calls_done
+
+    def _keep(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
+        """Copy the state if that pays. Begin to write the copy if a checkpoint is due."""
+        began, is_due = self._clock(), self._is_due(order.boundary)
+        if not is_due and began < self._copy_due:
+            return
+        self._recent = None  # first, to give its memory back
+        self._calls_done.clear()
+        self._recent = self._copy_all(order, replicas, final=False)
+        self._copy_due = self._clock() + OVERHEAD * (self._clock() - began)
+        if is_due:
+            self._start(partial(self._write, *self._recent))
+            self._wait_before_stop()
+
+    def _write_recent(self) -> bool:
+        """Write the recent copy, unless a checkpoint has it. Return False if it could not be written."""
+        if not self._wait() or self._recent is None:
+            return self._recent is None
+        name, tasks = self._recent
+        if not self._catalog.has(name.boundary):
+            now = [(replace(head, made=self._calls_done.get(head.task, 0)), parts) for head, parts in tasks]
+            self._start(partial(self._write, name, now))
+        return self._wait() and self._catalog.has(name.boundary)
 
     def _start(self, write: Callable[[], None]) -> None:
         self._progress_at = self._clock()
@@ -143,16 +231,21 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _wait_before_stop(self) -> None:
         """Wait for the thread if the job is to end. If the store does not answer, the job continues."""
-        if self._stop_reason is not None and not self._gives_up and not self._wait():
-            self._stop_reason, self._has_failed_to_stop = None, True
+        if self._stop is not None and self._forced is None and not self._is_stuck and not self._wait():
+            self._is_stuck = self._stop.has_failed = True
 
     def _is_due(self, boundary: Epoch) -> bool:
         every = self._config.checkpoint_every
-        if boundary == self._first or (self._thread is not None and self._thread.is_alive()):
-            return False
-        if every == "auto" or self._schedule.failures or self._stop_reason is not None:
+        if every == "auto" or self._schedule.failures or self._stop is not None:
             return self._clock() >= self._schedule.due
         return boundary % every == 0
+
+    def _copy_all(self, order: do.TakeSnapshot, replicas: Replicas, *, final: bool) -> tuple[Name, Tasks]:
+        name = Name(order.boundary, self._run, 0)
+        return name, [
+            self._copy(name, replicas, snapshot.task, committed_called, final=final)
+            for snapshot, committed_called in zip(order.snapshots, order.committed_called, strict=True)
+        ]
 
     def _copy(
         self, name: Name, replicas: Replicas, task: TaskId, committed_called: Epoch, *, final: bool
@@ -180,11 +273,12 @@ class SingleProcessCheckpoints(NoSnapshots):
             self._write_files(name, tasks)
             self._catalog.prune(None)
         except CheckpointError as error:
-            self._has_failed_to_stop = self._stop_reason is not None
-            self._schedule.failed(name.boundary, error, self._catalog.newest, stops=self._has_failed_to_stop)
+            if self._stop is not None:
+                self._stop.has_failed = True
+            self._schedule.failed(name.boundary, error, self._catalog.newest, stops=self._stop is not None)
         else:
             self._schedule.completed(began)
-            if self._stop_reason is not None:  # the signal came during the write
+            if self._stop is not None:  # the signal came during the write
                 self._schedule.due = 0.0
 
     def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False) -> None:
@@ -210,8 +304,19 @@ class SingleProcessCheckpoints(NoSnapshots):
         except CheckpointError as error:
             log.warning("%s; the next run of this name may resume from its last checkpoint", error)
 
+    def save_before_error(self) -> None:
+        """Write the recent copy, because an error ends the job, and tell the user."""
+        with self._at_boundary:
+            self._closed.set()
+            if self._recent is not None and self._write_recent():
+                log.warning("%s", saved_before_error(self._recent[0], self._locate))
+
     def close(self, *, finished: bool) -> None:
         """Wait until the last checkpoint is written. If the job has finished, write its final state."""
+        with self._at_boundary:
+            self._closed.set()
+        if self._watcher is not None:  # its signal must not find the default handler
+            self._watcher.join(END_S)
         self._signals.close()
         if self._wait() and finished:
             self._start(self._write_end)

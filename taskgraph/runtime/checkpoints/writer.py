@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import logging
 import math
+import signal
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import astuple
 
 from taskgraph.backends.commit_record import CommitRecords
 from taskgraph.backends.coordinator import Coordinator
@@ -24,8 +26,16 @@ from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.etcd_keys import CheckpointFailed, Checkpoints, CheckpointWanted, StopRequested
+from taskgraph.protocol.etcd_keys import (
+    CheckpointComplete,
+    CheckpointFailed,
+    Checkpoints,
+    CheckpointWanted,
+    SaveRequested,
+    StopRequested,
+)
 from taskgraph.protocol.history import History
+from taskgraph.protocol.stopping import saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.runtime.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S
@@ -82,7 +92,10 @@ class CheckpointThread:
         self._requested: CheckpointWanted | None = None
         self._wanted: CheckpointWanted | None = None
         self._written: CheckpointWanted | None = None
-        self._reports: deque[CheckpointFailed | StopRequested] = deque()
+        self._reports: deque[CheckpointFailed | StopRequested | SaveRequested] = deque()
+        self._complete = rounds.newest
+        self._failed: CheckpointFailed | None = None
+        self._writing_s = 0.0
         self._signals = StopSignals(self._request_stop)
         self._stop_request: StopRequested | None = None
         self._stops_requested = 0
@@ -116,6 +129,47 @@ class CheckpointThread:
         if self._is_root:
             self._heartbeat.mark_begun()
         self._news.set()
+
+    def save_before_error(self, is_current: Callable[[], bool]) -> str | None:
+        """Wait for a checkpoint of the last boundary, because an error of this rank is about to end the job.
+
+        Parameters
+        ----------
+        is_current
+            Returns False once the job has ended, or this generation is over.
+
+        Returns
+        -------
+        str or None
+            What the user has to know of the checkpoint. None: there was nothing to save.
+        """
+        commit_point, _ = self._commits.read()
+        boundary = self._rounds.gate.last
+        if self._decision is None or boundary is None or commit_point.end_boundary >= 0:
+            return None
+        asked = SaveRequested(max(boundary, commit_point.safe), self._decision.generation)
+        if asked.boundary == 0:
+            return None
+        write = etcd_keys.request_save(asked)
+        try:
+            self._coordinator.write(write.entries, absent=write.absent)
+        except CoordinatorError as error:
+            return f"the last state is not saved: {error}"
+        return self._wait_until_saved(asked, is_current)
+
+    def _wait_until_saved(self, asked: SaveRequested, is_current: Callable[[], bool]) -> str | None:
+        self._moved_at = time.monotonic()
+        while is_current():
+            complete, failed = self._complete, self._failed
+            if complete is not None and complete.boundary >= asked.boundary:
+                return saved_before_error(complete, self._rounds.locate)
+            if failed is not None and failed.why and (failed.boundary, failed.generation) == astuple(asked):
+                return f"the last state is not saved: {failed.why}"
+            # The other ranks have about as much to write as this one.
+            if time.monotonic() > self._moved_at + END_S + 3 * self._writing_s:
+                return f"the last state is not saved: it was not written to {self._config.checkpoint} in time"
+            time.sleep(POLL_S)
+        return None
 
     def close(self, *, finished: bool) -> None:
         """End the thread. If the job has finished, write its final state first, unless the store does not answer."""
@@ -153,7 +207,12 @@ class CheckpointThread:
                     self._requested = event
                     if self._decision is not None and event.generation == self._decision.generation:
                         self._want(event)
-            case CheckpointFailed() | StopRequested():
+            case CheckpointComplete():
+                self._complete = event.name
+            case CheckpointFailed():
+                self._failed = event
+                self._reports.append(event)
+            case StopRequested() | SaveRequested():
                 self._reports.append(event)
         self._news.set()
 
@@ -189,6 +248,7 @@ class CheckpointThread:
             return math.inf
         wait_s = math.inf if self._stop_request is None else self._send_stop_request(self._stop_request)
         if decision.live[0] == self._rank:  # before the write, so that the measured cost of a checkpoint includes it
+            self._rounds.enter(decision)
             while self._reports:
                 self._rounds.on_report(self._reports.popleft())
             wait_s = min(wait_s, self._rounds.run_once(decision, history, self._commits.read()[0]))
@@ -204,18 +264,13 @@ class CheckpointThread:
         tasks = decision.layout.primaries_of(self._rank)
         if not is_safe and not (wanted.at_once and self._files.are_whole(wanted.boundary, tasks)):
             return POLL_S
-        why = self._write_files(
-            Name(wanted.boundary, self._run, wanted.generation), wanted.base, decision, lambda: self._is_wanted(wanted)
-        )
-        self._written = wanted
+        began = time.monotonic()
+        name = Name(wanted.boundary, self._run, wanted.generation)
+        why = self._write_files(name, wanted.base, decision, lambda: self._is_wanted(wanted))
+        self._written, self._writing_s = wanted, time.monotonic() - began
         if why is not None and self._is_wanted(wanted):
-            failed = CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why)
             log.info("rank=%d boundary=%d is not written: %s", self._rank, wanted.boundary, why or "it is gone")
-            write = etcd_keys.fail_checkpoint(failed)
-            try:
-                self._coordinator.write(write.entries, absent=write.absent)
-            except CoordinatorError as error:
-                log.debug("the failure was not reported to the root: %s", error)
+            self._rounds.report(CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why))
         return 0.0
 
     def _write_files(
@@ -249,10 +304,12 @@ class CheckpointThread:
         except CheckpointError as error:
             log.warning("%s; the next run of this name may resume from its last checkpoint", error)
 
-    def _request_stop(self, why: str) -> None:
+    def _request_stop(self, number: signal.Signals) -> None:
         """Request the end of the job. Called in a signal handler."""
         self._stops_requested += 1
-        self._stop_request = StopRequested(self._rank, why, self._stops_requested)
+        self._stop_request = StopRequested(
+            self._rank, f"it got {number.name}", self._stops_requested, wait_after(number)
+        )
         self._news.set()
 
     def _send_stop_request(self, asked: StopRequested) -> float:
@@ -262,8 +319,12 @@ class CheckpointThread:
         except CoordinatorError as error:
             log.debug("the request to end the job was not sent: %s", error)
             return 1.0
-        self._stop_request = None
+        if self._stop_request is asked:
+            self._stop_request = None
         return math.inf
 
     def _is_wanted(self, wanted: CheckpointWanted) -> bool:
+        """Return True while the files of a request are needed, and note that the store makes progress."""
+        if not self._closing:
+            self._moved_at = time.monotonic()
         return not self._closing and self._wanted == wanted

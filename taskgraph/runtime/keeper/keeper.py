@@ -18,13 +18,14 @@ import signal
 import tempfile
 import time
 
+from taskgraph._native.exit_guard import demand_exit
 from taskgraph.backends.addresses import own_addresses
 from taskgraph.backends.commit_record import CommitRecords
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.etcd_access import EtcdAccess
 from taskgraph.backends.files import lock, write_atomically, write_process
 from taskgraph.backends.mpi_files import remove_empty_sessions, remove_lone_segments
-from taskgraph.backends.processes import Process, alive, kill
+from taskgraph.backends.processes import Process, alive, kill, kill_group
 from taskgraph.backends.rank_status import OVER, RankStatusTable
 from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import TaskgraphError, UsageError
@@ -36,7 +37,7 @@ from taskgraph.protocol.etcd_keys import Checkpoints
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.history import History
 from taskgraph.protocol.keeper_phases import Fact, KeeperAction, KeeperPhase
-from taskgraph.protocol.tombstone import RunningCode, Tombstone
+from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
 from taskgraph.runtime.host.stale_runs import remove_dead_siblings, remove_left_by_launcher, remove_stale_runs
@@ -55,6 +56,7 @@ log = logging.getLogger(__name__)
 
 _LOOK_S = 0.5
 _RELEASE_S = 1.0
+_EXIT_S = 0.5
 _OPERATION_S = 2.0
 _MOST_BUGS = 20
 _BUG_WAIT_S = 0.1
@@ -169,6 +171,9 @@ class Keeper:
         self._died.append(death)
         self._update_last_rank()
         self._report_deaths()
+        for entry in self._host.roster:
+            if entry.index == death.index and death.evidence is Evidence.PROCESS:
+                kill_group(entry.process)
 
     def _update_last_rank(self) -> None:
         if self._last_rank is not None:
@@ -239,6 +244,8 @@ class Keeper:
                 self._rank_status.abort_all(OVER)
             case KeeperAction.START_GRACE:
                 self._grace_ends = time.monotonic() + self._spec.abort_grace_s
+            case KeeperAction.DEMAND_EXIT:
+                self._demand_exit()
             case KeeperAction.KILL_RANKS:
                 self._kill_ranks()
             case KeeperAction.REPORT_LAUNCHER:
@@ -268,11 +275,25 @@ class Keeper:
             why = f"the job is lost: all its ranks have died, {last}: {self._died[-1].detail}"
             self._last_rank.end_launcher(why)
 
+    def _demand_exit(self) -> None:
+        """Make the ranks exit with the status of the job. ``mpirun --with-ft ulfm`` returns 0 if they are killed."""
+        assert self._ending is not None
+        dead = () if self._sidecar is None else self._sidecar.tombstones
+        living = self._host.living()
+        for entry in self._host.roster:
+            if entry.process in living and self._spec.ranks[entry.index] not in dead:
+                self._host.note_files(entry.process)
+                demand_exit(entry.process.pid, self._ending.status)
+        until = time.monotonic() + _EXIT_S
+        while self._host.living() and time.monotonic() < until:
+            self._host.wait(until - time.monotonic())
+
     def _kill_ranks(self) -> None:
         for process in self._host.living():
             self._host.note_files(process)
             if kill(process, signal.SIGKILL):
                 log.warning("killed a rank of this host: %s", process)
+                kill_group(process)
 
     def _kill_declared_dead(self) -> None:
         """Kill ranks that are declared dead but still run: the launcher would wait for them forever."""
@@ -280,6 +301,7 @@ class Keeper:
         for entry in self._host.roster:
             if not entry.left and self._spec.ranks[entry.index] in dead and kill(entry.process, signal.SIGKILL):
                 log.warning("killed a rank that had been declared dead: %s", entry.process)
+                kill_group(entry.process)
 
     def _serve_etcd(self, etcd: EtcdKeeping) -> None:
         """Start or continue the job's etcd.

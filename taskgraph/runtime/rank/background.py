@@ -171,6 +171,13 @@ class BackgroundThreads:
             upto = {generation: at for generation, at in history.items() if generation <= decision.generation}
             self._checkpointing.adopted(decision, upto)
 
+    def save_before_error(self, generation: Generation) -> str | None:
+        """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
+        if self._checkpointing is None or not self.sidecar.has_etcd:
+            return None
+        listener = self.listener
+        return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None)
+
     def end_checkpoints(self, *, finished: bool) -> None:
         """Stop writing checkpoints. If the job has finished, record this in the checkpoint store. Idempotent."""
         checkpointing, self._checkpointing = self._checkpointing, None

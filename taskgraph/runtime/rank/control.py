@@ -51,6 +51,8 @@ class RankControl:
         Stops this rank at a boundary if it is the root of a job that is to stop early.
     must_write
         Returns True if no rank may exit before etcd has the end of the job in this generation.
+    save
+        Writes a checkpoint before an error ends the job in this generation. Returns what to tell the user of it.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class RankControl:
         launcher_gone: Callable[[], bool],
         gate: Gate,
         must_write: Callable[[Generation], bool],
+        save: Callable[[Generation], str | None] = lambda generation: None,
     ) -> None:
         self._rank = rank
         self._process = os.getpid()
@@ -79,6 +82,7 @@ class RankControl:
         self._launcher_gone = launcher_gone
         self._gate = gate
         self._must_write = must_write
+        self._save = save
         self._decision: Decision | None = None
 
     @property
@@ -115,6 +119,8 @@ class RankControl:
         if self._launcher_gone():
             log.info("the launcher is gone, so this error does not count: %s", ending.describe())
             return
+        if not ending.lost:
+            ending = replace(ending, saved=self._save(generation) or "")
         accepted = self._sidecar.ask_end(ending, etcd_keys.must_be_current(self._rank, generation))
         try:
             if accepted.result(END_KNOWN_S):

@@ -7,6 +7,7 @@ import gc
 import io
 import logging
 import os
+import signal
 import sys
 import time
 import traceback
@@ -100,6 +101,8 @@ class _Exit:
             system_exit.note()
             sys.exit = _exit_noted  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
+            if "TASKGRAPH_SUPERVISED" in os.environ:  # MPICH's launcher passes on what the supervisor has blocked
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _status_of_program(self) -> int:
         if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from taskgraph import trace
 from taskgraph._native.channel import EpochRunner
+from taskgraph._native.exit_guard import exit_on_demand
 from taskgraph.backends.etcd import EtcdCoordinator
 from taskgraph.backends.etcd_access import EtcdAccess
 from taskgraph.backends.launcher import launchers, survives, warn_of_mortality
@@ -21,7 +22,6 @@ from taskgraph.backends.mpi import open_communicator, open_transport
 from taskgraph.backends.mpi_files import remove_own_segments
 from taskgraph.backends.processes import Process, alive
 from taskgraph.backends.transport import Handlers, Transport
-from taskgraph.config import Config
 from taskgraph.ids import Host
 from taskgraph.program.codec import Codec
 from taskgraph.protocol.attempts import failures_before
@@ -73,6 +73,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
     observer.
     """
     job = next(_jobs)
+    exit_on_demand()
     supervised = definition.config.supervised
     attempt = None if supervised is None else replace(SupervisedAttempt.decode(supervised), job=job)
     if attempt is not None:
@@ -172,7 +173,7 @@ def _run(
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
         gate = Gate(config.protect_every)
-        files, checkpointing = _checkpointing(config, site, resume_point, shared, coordinator, gate, heartbeat)
+        files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
         with BackgroundThreads(
             config, site, directory, shared, coordinator, decision, observer, checkpointing
         ) as background:
@@ -191,7 +192,7 @@ def _join(job: str, site: Site, access: EtcdAccess) -> EtcdCoordinator:
 
 
 def _checkpointing(
-    config: Config,
+    definition: JobDefinition,
     site: Site,
     resume_point: ResumePoint,
     shared: Shared,
@@ -201,12 +202,14 @@ def _checkpointing(
 ) -> tuple[TaskFiles | None, CheckpointThread | None]:
     if heartbeat is None:
         return None, None
-    store = heartbeat.store
+    config, store = definition.config, heartbeat.store
     shared.slots.room += 1
     files = TaskFiles(store, shared.slots, config.num_tasks)
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, resume_point)
-    checkpoints = CheckpointRounds(config, site.attempt_id, catalog, coordinator, progress, gate)
+    checkpoints = CheckpointRounds(
+        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.locate
+    )
     slots, commits = shared.slots, shared.commits
     return files, CheckpointThread(
         config, site.attempt_id, site.rank, slots, commits, coordinator, files, checkpoints, heartbeat
@@ -246,6 +249,7 @@ def _worker(
         lambda: not all(map(alive, launched_by)),
         gate,
         background.must_write,
+        background.save_before_error,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
     return Worker(definition, site.rank, site.host, decision, connect, snapshots, control), control

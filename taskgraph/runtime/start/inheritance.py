@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskgraph.backends.commit_record import CommitRecords
-from taskgraph.backends.processes import Process, alive, kill
+from taskgraph.backends.processes import Process, alive, kill, kill_group
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import TaskgraphError, UsageError
@@ -76,6 +76,7 @@ def end_all(directory: HostDir) -> None:
     for process in processes:
         if kill(process):
             log.info("killed %s, which was left over from an earlier attempt", process)
+        kill_group(process)
     _wait_for_end(processes)
     remove_left_by_launcher(files)
 

@@ -26,6 +26,7 @@ from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
+from taskgraph.protocol.stopping import Locate, epoch_at
 from taskgraph.runtime.state.protected_names import ProtectedNames
 from taskgraph.runtime.state.unprotected import SharedGenerators, Unprotected
 
@@ -49,6 +50,8 @@ class JobDefinition:
     compare
         Called on each rank before the first epoch, with the communicator of all ranks. None: there is nothing to
         compare.
+    locate
+        Says where the job is at a boundary, for messages.
     """
 
     config: Config
@@ -56,6 +59,7 @@ class JobDefinition:
     linkages: Mapping[str, Linkage]
     returns_result: bool = False
     compare: Callable[[Intracomm], None] | None = None
+    locate: Locate = epoch_at
 
 
 @dataclass(slots=True)
