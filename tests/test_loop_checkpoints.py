@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import gc
 import itertools
 import os
 import re
@@ -54,6 +56,28 @@ def test_a_program_that_was_interrupted_goes_on(tmp_path):
         tg.run(two_loops, args=(tmp_path, 2.0), progress="off", **kept)
     assert tg.run(two_loops, args=(tmp_path,), progress="off", **kept) == whole, "on as many tasks as before"
     assert (tmp_path / "log1").read_text() == log
+
+
+def add_rows(comm, folder):
+    rows, total = csv.reader(open(folder / "rows.csv", newline="")), 0  # noqa: SIM115
+    for step in comm.steps(6):
+        total += int(next(rows)[0])
+        if step == 4 and (folder / "interrupt").exists():
+            raise Interrupted
+    return total
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_program_reads_on_in_a_file_that_was_copied_anew_before_it_resumed(tmp_path):
+    options = {"args": (tmp_path,), "tasks": 1, "name": "rows", "checkpoint": tmp_path / "kept", "progress": "off"}
+    (tmp_path / "rows.csv").write_text("1\n2\n3\n4\n5\n6\n")
+    (tmp_path / "interrupt").touch()
+    with pytest.raises(Interrupted):
+        tg.run(add_rows, rehearse=1, checkpoint_every=1, **options)
+    (tmp_path / "interrupt").unlink()
+    os.utime(tmp_path / "rows.csv", (0, 0))
+    assert tg.run(add_rows, resume="require", **options) == 21
+    gc.collect()
 
 
 def test_a_checkpoint_needs_a_name(tmp_path):

@@ -200,6 +200,8 @@ def earlier_content(path: Any) -> bytes | None:
     content = answers.first(f"content of {place}")
     if content is None or (_exists(place) and _STAT(place).st_mtime_ns == content.time):
         return None
+    if _exists(place) and _content_of(place).data == content.data:  # it was only copied or touched
+        return None
     return content.data  # type: ignore[no-any-return]
 
 
