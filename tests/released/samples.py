@@ -1,0 +1,95 @@
+"""Run the programs of the samples. As a script, write the samples of a release: see README.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+HERE = Path(__file__).resolve().parent
+LIMIT_S = 120
+_LAUNCHER = ("--with-ft", "ulfm", "--oversubscribe", "--allow-run-as-root", "-n", "2")
+
+
+class Outcome(NamedTuple):
+    """The steps that task 0 has run, and the result; None if the job was stopped."""
+
+    steps: list[int]
+    result: str | None
+
+    @classmethod
+    def of(cls, output: str) -> Outcome:
+        said = [line.partition(" ")[::2] for line in output.splitlines()]
+        results = [text for word, text in said if word == "result"]
+        return cls([int(text) for word, text in said if word == "step"], results[0] if results else None)
+
+
+ENVIRON = {
+    "TASKGRAPH_CHECKPOINT": "checkpoints",
+    "TASKGRAPH_PROGRESS": "off",
+    "PYTHONHASHSEED": "0",
+    "TORCHINDUCTOR_CACHE_DIR": "/proc/self/cwd",
+}
+
+
+def prepare(directory: Path, program: str) -> str:
+    """Copy a program into the directory in which it will run. Return a path to it that names no directory."""
+    for name in ("sample", program):
+        shutil.copy(HERE / "programs" / f"{name}.py", directory)
+    return f"/proc/self/cwd/{program}.py"
+
+
+def run(directory: Path, program: str, launcher: Sequence[str] = (), **environ: str) -> Outcome:
+    """Run a program in a directory, with its checkpoints there."""
+    command = [*launcher, sys.executable, "-B", prepare(directory, program)]
+    environ = {**os.environ, **ENVIRON, **environ}
+    done = subprocess.run(command, cwd=directory, env=environ, capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.returncode in ((0, 75) if "STOP_AT" in environ else (0,)), done.stderr
+    return Outcome.of(done.stdout)
+
+
+def unpack(release: str, program: str, directory: Path) -> None:
+    """Put what a stopped run has left into a directory: its checkpoints, and its files."""
+    with tarfile.open(HERE / release / f"{program}.tar.xz") as archive:
+        archive.extractall(directory, filter="data")
+
+
+def _pack(release: str, program: str, directory: Path) -> None:
+    def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+        return None if entry.name.endswith(".py") or "/live." in entry.name else entry
+
+    with tarfile.open(HERE / release / f"{program}.tar.xz", "w:xz") as archive:
+        for path in sorted(directory.iterdir()):
+            archive.add(path, path.name, filter=anonymous)
+
+
+def write(release: str, program: str) -> dict[str, object]:
+    """Write a sample with the taskgraph that Python finds, and check that the same taskgraph resumes from it."""
+    with tempfile.TemporaryDirectory() as scratch:
+        whole, stopped, resumed = (Path(tempfile.mkdtemp(dir=scratch)) for _ in range(3))
+        result = run(whole, program).result
+        if program == "graph":  # two runs on two ranks, so that the order of runs matters
+            for step in ("3", "11"):
+                run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step)
+        else:
+            run(stopped, program, STOP_AT="5")
+        _pack(release, program, stopped)
+        unpack(release, program, resumed)
+        again = run(resumed, program)
+    assert result is not None and again.result == result and again.steps[0] > 0, (result, again)
+    return {"python": list(sys.version_info[:2]), "steps": again.steps, "result": result}
+
+
+if __name__ == "__main__":
+    release, *programs = sys.argv[1:]
+    (HERE / release).mkdir(exist_ok=True)
+    for program in programs:
+        (HERE / release / f"{program}.json").write_text(json.dumps(write(release, program), indent=1) + "\n")

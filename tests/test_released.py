@@ -1,0 +1,75 @@
+"""What users have stored with a release, and what they have written against it, works with this version."""
+
+from __future__ import annotations
+
+import json
+import sys
+from importlib.util import find_spec
+
+import pytest
+from click.testing import CliRunner
+
+import taskgraph as tg
+from taskgraph.cli.main import main
+from tests.released import samples
+from tests.released.interface import interface
+
+SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json"))
+GRAPHS = [release for release, program in SAMPLES if program == "graph"]
+
+
+def expected(release: str, program: str) -> samples.Outcome:
+    recorded = json.loads((samples.HERE / release / f"{program}.json").read_text())
+    if program != "graph" and tuple(recorded["python"]) != sys.version_info[:2]:
+        pytest.skip("the checkpoint of a loop contains code of the Python that wrote it")
+    if program == "tensors" and find_spec("torch") is None:
+        pytest.skip("PyTorch is not installed")
+    return samples.Outcome(recorded["steps"], recorded["result"])
+
+
+@pytest.mark.parametrize(("release", "program"), SAMPLES)
+def test_a_checkpoint_of_a_release_is_resumed_to_the_same_bits(tmp_path, release, program):
+    right = expected(release, program)
+    samples.unpack(release, program, tmp_path)
+    assert samples.run(tmp_path, program) == right
+
+
+@pytest.mark.parametrize(("release", "program"), [("fb009ce", "graph"), ("6dfedbe", "messages")])
+def test_it_is_resumed_on_several_ranks_too(tmp_path, mpirun, release, program):
+    right = expected(release, program)
+    samples.unpack(release, program, tmp_path)
+    samples.prepare(tmp_path, program)
+    path = tmp_path / f"{program}.py"
+    done = mpirun.run(path, ranks=2, env=samples.ENVIRON, cwd=tmp_path, ulfm=True, timeout_s=samples.LIMIT_S)
+    assert samples.Outcome.of(done.stdout) == right, done
+
+
+def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(tmp_path):
+    samples.unpack("fb009ce", "graph", tmp_path)
+    old = set(tmp_path.glob("checkpoints/graph/*"))
+    assert samples.run(tmp_path, "graph", STOP_AT="12").steps == [12]
+    assert samples.run(tmp_path, "graph") == (list(range(13, 20)), expected("fb009ce", "graph").result)
+    assert not old & set(tmp_path.glob("checkpoints/graph/*"))
+
+
+@pytest.mark.parametrize("release", GRAPHS)
+def test_other_programs_and_the_commands_read_it(tmp_path, release):
+    samples.unpack(release, "graph", tmp_path)
+    url, right = str(tmp_path / "checkpoints"), expected(release, "graph")
+    loaded = tg.load_checkpoint(url)
+    seen = json.loads(loaded[0]["seen"])
+    assert len(seen) == loaded.epoch == right.steps[0]
+    assert loaded[0]["table"][: len(seen)].tolist() == seen
+    assert str(seen).removesuffix("]") in right.result
+    for command, said in (
+        ("list", f"* graph                {loaded.epoch}."),
+        ("verify", "all right"),
+        ("show", "sums"),
+    ):
+        done = CliRunner().invoke(main, ["checkpoint", command, url])
+        assert (done.exit_code, said in done.output) == (0, True), done.output
+
+
+@pytest.mark.parametrize("path", sorted(samples.HERE.glob("*/interface.txt")), ids=lambda path: path.parent.name)
+def test_every_name_argument_option_and_flag_of_a_release_is_there(path):
+    assert not set(path.read_text().splitlines()) - set(interface())
