@@ -779,11 +779,11 @@ DERIVED = """
             u[:, 1] += 1
         return u.tolist()
 
-    def gathers_a_column(comm):
-        comm.gather(comm.Gather([np.eye(3), 1, MPI.DOUBLE.Create_vector(3, 1, 3)], np.zeros(3)))
+    def sums_a_column(comm):
+        comm.Allreduce([np.eye(3), 1, MPI.DOUBLE.Create_vector(3, 1, 3)], np.zeros(3))
 
     if sys.argv[1] == "refused":
-        tg.run(gathers_a_column, progress="off")
+        tg.run(sums_a_column, progress="off")
     print(tg.run(exchanges_columns, tasks=2, progress="off", rehearse=int(sys.argv[1])))
 """
 
@@ -803,10 +803,10 @@ def test_a_derived_datatype_selects_what_is_sent_and_received(mpirun):
         assert mpirun.run(DERIVED, ranks=1, args=[rehearse]).stdout == f"{u[0].tolist()}\n"
 
 
-def test_a_collective_refuses_a_derived_datatype(mpirun):
+def test_a_reduction_refuses_a_datatype_that_selects(mpirun):
     done = mpirun.run(DERIVED, ranks=1, args=["refused"])
     assert done.status != 0
-    assert "sendbuf has a derived datatype, which only Bcast, Send, Recv and their variants take" in done.stderr
+    assert "sendbuf has a derived datatype that does not describe the items of its array" in done.stderr
 
 
 RETURNS = """

@@ -12,6 +12,8 @@ from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.constants import in_place
+from taskgraph.loop.dlpack import exported_by_dlpack
+from taskgraph.loop.item_types import have_same_numbers, is_raw, is_same_but_for_order, native
 
 
 def is_in_place(buffer: object) -> bool:
@@ -41,7 +43,7 @@ def flat(buffer: Any, argument: str) -> NDArray[Any]:
     array = memory(message, argument)
     start = 0 if message.starts is None else int(message.starts)
     count = array.size - start if message.counts is None else int(message.counts)
-    _check_range(array, [count], [start], argument)
+    _check_range(array.size, [count], [start], argument)
     return array[start : start + count]
 
 
@@ -70,19 +72,24 @@ def vector(buffer: Any, size: int, argument: str, *, may_differ: bool = False) -
     """
     message = split(buffer, argument)
     array = memory(message, argument)
+    return Vector(array, *divide(message, array.size, size, argument, may_differ=may_differ))
+
+
+def divide(message: Message, items: int, size: int, argument: str, *, may_differ: bool) -> tuple[list[int], list[int]]:
+    """Return the counts and the displacements of `vector`, for a buffer with so many items."""
     counts, starts = message.counts, message.starts
     if counts is None:
-        if array.size % size and not may_differ:
-            raise UsageError(f"{argument} has {array.size} items, which cannot be divided evenly among {size} tasks")
-        counts = [array.size // size + (at < array.size % size) for at in range(size)]
+        if items % size and not may_differ:
+            raise UsageError(f"{argument} has {items} items, which cannot be divided evenly among {size} tasks")
+        counts = [items // size + (at < items % size) for at in range(size)]
     counts = [int(counts)] * size if _is_integer(counts) else [int(count) for count in counts]
     if starts is None:
         starts = accumulate(counts[:-1], initial=0)
     starts = [int(starts) * at for at in range(size)] if _is_integer(starts) else [int(start) for start in starts]
     if len(counts) != size or len(starts) != size:
         raise UsageError(f"{argument} has counts for {len(counts)} tasks, and there are {size}")
-    _check_range(array, counts, starts, argument)
-    return Vector(array, counts, starts)
+    _check_range(items, counts, starts, argument)
+    return counts, starts
 
 
 class Message(NamedTuple):
@@ -117,12 +124,29 @@ def memory(message: Message, argument: str) -> NDArray[Any]:
     if not (array.flags.c_contiguous or array.flags.f_contiguous):
         raise UsageError(f"{argument} is an array of shape {array.shape} that is not contiguous: send a copy of it")
     array = array.reshape(-1, order="A")
-    dtype = array.dtype if message.datatype is None else _dtype(message.datatype, argument)
+    if message.datatype is None or _describes_records(message.datatype, array.dtype):
+        return array
+    dtype = _dtype(message.datatype, argument)
+    if not array.dtype.isnative and not is_raw(dtype) and have_same_numbers(array.dtype, dtype):
+        dtype = dtype.newbyteorder(array.dtype.byteorder)  # a datatype of MPI says nothing about the byte order
     if dtype == array.dtype:
         return array
     if array.nbytes % dtype.itemsize:
         raise UsageError(f"{argument} has {array.nbytes} bytes, which are no whole number of items of type {dtype}")
     return array.view(np.uint8).view(dtype)
+
+
+def _describes_records(datatype: Any, dtype: np.dtype[Any]) -> bool:
+    """Return whether a derived datatype has all fields of a structured type, as one of ``mpi4py.util.dtlib`` has."""
+    if dtype.names is None or isinstance(datatype, str) or datatype.is_predefined:
+        return False
+    from mpi4py.util.dtlib import to_numpy_dtype
+
+    try:
+        theirs = np.dtype(to_numpy_dtype(datatype))
+    except ValueError:
+        return False
+    return theirs.itemsize == dtype.itemsize and have_same_numbers(theirs, dtype)
 
 
 def _exported(data: Any, argument: str) -> NDArray[Any]:
@@ -134,18 +158,15 @@ def _exported(data: Any, argument: str) -> NDArray[Any]:
             f"{argument}={data!r} is no buffer: use an array here, or the lower-case method for other objects"
         )
     try:
-        array = np.from_dlpack(data)
+        return exported_by_dlpack(data)
     except (BufferError, RuntimeError) as error:
         raise UsageError(f"{argument} is a {type(data).__name__} whose memory NumPy cannot use: {error}") from None
-    # DLPack before 1.0 cannot say that memory is writable. PyTorch says so by another protocol.
-    other = array if array.flags.writeable else np.asarray(data)
-    return other if np.may_share_memory(array, other) else array
 
 
-def _check_range(array: NDArray[Any], counts: Sequence[int], starts: Sequence[int], argument: str) -> None:
+def _check_range(items: int, counts: Sequence[int], starts: Sequence[int], argument: str) -> None:
     for count, start in zip(counts, starts, strict=True):
-        if count < 0 or start < 0 or start + count > array.size:
-            raise UsageError(f"{argument} has {array.size} items, and not {count} from item {start} on")
+        if count < 0 or start < 0 or start + count > items:
+            raise UsageError(f"{argument} has {items} items, and not {count} from item {start} on")
 
 
 def _is_integer(value: object) -> bool:
@@ -162,11 +183,23 @@ def fill(target: NDArray[Any], value: object, whence: str) -> int:
     given = value.reshape(-1, order="A")
     if given.dtype == target.dtype:
         target[: given.size] = given
-    elif {given.dtype.kind, target.dtype.kind} == {"i", "f"} and 1 not in (given.itemsize, target.itemsize):
-        raise UsageError(f"{whence} sent items of type {given.dtype} for a buffer of type {target.dtype}: use one type")
-    else:
-        target.view(np.uint8)[: value.nbytes] = np.ascontiguousarray(given).view(np.uint8)
+    elif given.size:
+        target.view(np.uint8)[: value.nbytes] = _bytes_for(target.dtype, given, whence)
     return value.nbytes
+
+
+def _bytes_for(dtype: np.dtype[Any], given: NDArray[Any], whence: str) -> NDArray[np.uint8]:
+    """Return the bytes of an array as a buffer of another type needs them. Refuse if they would be other numbers."""
+    if is_raw(dtype) or is_raw(given.dtype):
+        return np.ascontiguousarray(given).view(np.uint8)
+    if is_same_but_for_order(given.dtype, dtype):
+        return given.astype(dtype).view(np.uint8)
+    if not have_same_numbers(given.dtype, dtype) or (dtype.names and dtype != native(dtype)):
+        raise UsageError(
+            f"{whence} sent items of type {given.dtype} for a buffer of type {dtype}: use one type, as by astype"
+        )
+    order = "=" if dtype.isnative else dtype.byteorder
+    return np.ascontiguousarray(given, given.dtype.newbyteorder(order)).view(np.uint8)
 
 
 def check_writable(target: NDArray[Any]) -> None:
@@ -177,7 +210,10 @@ def check_writable(target: NDArray[Any]) -> None:
 
 def check_buffers(one: NDArray[Any], other: NDArray[Any]) -> None:
     """Raise `UsageError` if two tasks give different buffers to a reduction. NumPy would broadcast or convert them."""
-    is_same_type = one.dtype == other.dtype or bool in (one.dtype, other.dtype)  # `MPI.LAND` makes booleans
+    is_same_type = is_same_but_for_order(one.dtype, other.dtype) or bool in (
+        one.dtype,
+        other.dtype,
+    )  # `MPI.LAND` makes booleans
     if one.size != other.size or not is_same_type:
         raise UsageError(
             f"a reduction combines {one.size} items of type {one.dtype} with {other.size} of type {other.dtype}: all "
@@ -193,7 +229,7 @@ def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "send
     UsageError
         It has not. mpi4py refuses this too.
     """
-    if given.dtype != target.dtype or given.size != target.size:
+    if not is_same_but_for_order(given.dtype, target.dtype) or given.size != target.size:
         raise UsageError(
             f"{name} has {given.size} items of type {given.dtype}, and recvbuf has {target.size} of type "
             f"{target.dtype}: a reduction needs the same number and type in both"
@@ -224,8 +260,8 @@ def _dtype(datatype: Any, argument: str) -> np.dtype[Any]:
         return np.dtype(datatype)
     if not datatype.is_predefined:  # it may have gaps, or put the items into another order
         raise UsageError(
-            f"{argument} has a derived datatype, which only Bcast, Send, Recv and their variants take: give a copy "
-            "of the part, as in np.ascontiguousarray(array[:, 0]), and assign what you receive"
+            f"{argument} has a derived datatype that does not describe the items of its array, which a reduction "
+            "needs: leave out the datatype, and give a copy of the part, as in np.ascontiguousarray(array[:, 0])"
         )
     from mpi4py.util.dtlib import to_numpy_dtype
 

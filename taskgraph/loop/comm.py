@@ -40,7 +40,7 @@ from taskgraph.loop.methods import ProgramMethods, TaskServices
 from taskgraph.loop.missing import instead_of
 from taskgraph.loop.operations import Combine, checked, for_buffers, for_objects, may_change, name_of
 from taskgraph.loop.requests import Message, PersistentRequest, Request, let_mpi4py_wait
-from taskgraph.loop.selections import Selection, is_selection, select, with_own_datatype
+from taskgraph.loop.selections import Selection, Selections, is_selection, select, selections, with_own_datatype
 from taskgraph.program.codec import Codec
 from taskgraph.program.task_messenger import MOST_TAG
 
@@ -244,9 +244,20 @@ class Comm(NativeComm, ProgramMethods):
 
     def _fill_buffer(self, buffer: NDArray[Any], value: object, source: int) -> None:
         """Copy a received array into a contiguous buffer of any shape."""
-        fill(buffer.reshape(-1), value, f"task {self._group.index(source)}")
+        whence = f"task {self._group.index(source)}"
         if isinstance(buffer, Selection):
-            buffer.put_back()
+            buffer.receive(value, whence)
+        else:
+            fill(buffer.reshape(-1), value, whence)
+
+    def _content(self, buffer: Any) -> NDArray[Any]:
+        """Return what the send buffer of a collective contains."""
+        return np.asarray(self._read_buffer(buffer, "sendbuf"))
+
+    def _vector(self, buffer: Any, argument: str, *, may_differ: bool) -> Vector | Selections:
+        """Read a buffer that has a part for each task."""
+        read = selections if is_selection(buffer) else vector
+        return read(buffer, self.size, argument, may_differ=may_differ)
 
     def _fill_reduced(self, buffer: NDArray[Any], found: object) -> None:
         """Copy the result of a reduction into a contiguous buffer of any shape."""
@@ -459,20 +470,20 @@ class Comm(NativeComm, ProgramMethods):
         self._gather(sendbuf, recvbuf, root, may_differ=True)
 
     def _gather(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
-        parts = self._call("Gather", root).gather(None if is_in_place(sendbuf) else flat(sendbuf, "sendbuf"))
+        parts = self._call("Gather", root).gather(None if is_in_place(sendbuf) else self._content(sendbuf))
         if parts is not None:
-            self._join(vector(recvbuf, self.size, "recvbuf", may_differ=may_differ), parts)
+            self._join(self._vector(recvbuf, "recvbuf", may_differ=may_differ), parts)
 
     def Allgather(self, sendbuf: Any, recvbuf: Any) -> None:
         """Concatenate the buffers of all tasks in `recvbuf` of each task."""
-        self._allgather(sendbuf, vector(recvbuf, self.size, "recvbuf", may_differ=False))
+        self._allgather(sendbuf, self._vector(recvbuf, "recvbuf", may_differ=False))
 
     def Allgatherv(self, sendbuf: Any, recvbuf: Any) -> None:
         """Do the same as `Allgather`, for buffers of different sizes."""
-        self._allgather(sendbuf, vector(recvbuf, self.size, "recvbuf", may_differ=True))
+        self._allgather(sendbuf, self._vector(recvbuf, "recvbuf", may_differ=True))
 
-    def _allgather(self, sendbuf: Any, into: Vector) -> None:
-        own = into.part(self.rank) if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
+    def _allgather(self, sendbuf: Any, into: Vector | Selections) -> None:
+        own = np.asarray(into.part(self.rank)) if is_in_place(sendbuf) else self._content(sendbuf)
         self._join(into, self._together(_ALLGATHER_BUFFERS, [own], operator.add))
 
     def Scatter(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
@@ -485,10 +496,10 @@ class Comm(NativeComm, ProgramMethods):
 
     def _scatter(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
         is_root = self.rank == root
-        parts = vector(sendbuf, self.size, "sendbuf", may_differ=may_differ).parts() if is_root else []
+        parts = self._vector(sendbuf, "sendbuf", may_differ=may_differ).parts() if is_root else []
         found = self._call("Scatter", root).scatter(parts)
         if not (is_root and is_in_place(recvbuf)):
-            self._fill(flat(recvbuf, "recvbuf"), found, self._group[root])
+            self._fill(self._read_buffer(recvbuf, "recvbuf"), found, self._group[root])
 
     def Alltoall(self, sendbuf: Any, recvbuf: Any) -> None:
         """Send a part of the buffer to each task."""
@@ -499,8 +510,8 @@ class Comm(NativeComm, ProgramMethods):
         self._alltoall(sendbuf, recvbuf, may_differ=True)
 
     def _alltoall(self, sendbuf: Any, recvbuf: Any, *, may_differ: bool) -> None:
-        into = vector(recvbuf, self.size, "recvbuf", may_differ=may_differ)
-        given = into if is_in_place(sendbuf) else vector(sendbuf, self.size, "sendbuf", may_differ=may_differ)
+        into = self._vector(recvbuf, "recvbuf", may_differ=may_differ)
+        given = into if is_in_place(sendbuf) else self._vector(sendbuf, "sendbuf", may_differ=may_differ)
         self._join(into, self._call("Alltoall").alltoall(given.parts()))
 
     def _buffers(self, sendbuf: Any, recvbuf: Any) -> tuple[NDArray[Any], NDArray[Any]]:
@@ -512,7 +523,7 @@ class Comm(NativeComm, ProgramMethods):
         check_reduction(given, into)
         return given, into
 
-    def _join(self, into: Vector, parts: Sequence[Any]) -> None:
+    def _join(self, into: Vector | Selections, parts: Sequence[Any]) -> None:
         """Fill a buffer. The own part comes first, because it may lie in the memory of that buffer."""
         for rank in (*range(self.rank, self.size), *range(self.rank)):
             if parts[rank] is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 from taskgraph.errors import UsageError
 from taskgraph.loop.buffers import check_buffers
 from taskgraph.loop.constants import loaded
+from taskgraph.loop.item_types import native
 
 Combine = Callable[[Any, Any], Any]
 
@@ -110,11 +112,20 @@ def _in_place(op: Any, mpi: Any) -> Combine:
     _, (function, _) = made
 
     def combine(a: NDArray[Any], b: NDArray[Any]) -> NDArray[Any]:
-        found = b.copy()
-        function(mpi.buffer(a), mpi.buffer(found), mpi.Datatype.fromcode(a.dtype.char))
-        return found
+        dtype = native(a.dtype)
+        found = b.astype(dtype)
+        function(mpi.buffer(a.astype(dtype, copy=False)), mpi.buffer(found), _datatype(dtype))
+        return found.astype(b.dtype, copy=False)
 
     return combine
+
+
+@cache
+def _datatype(dtype: np.dtype[Any]) -> Any:
+    """Return the datatype of MPI for the items of an array."""
+    from mpi4py.util.dtlib import from_numpy_dtype
+
+    return from_numpy_dtype(dtype).Commit() if dtype.names else loaded().Datatype.fromcode(dtype.char)
 
 
 def name_of(op: Any) -> str:

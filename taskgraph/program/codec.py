@@ -1,16 +1,20 @@
 """Turn objects and dtypes into bytes, and back.
 
 Objects are pickled with protocol 5, large buffers outside the pickle stream. Everything returned for sending is a copy,
-because the object may change during the transfer.
+because the object may change during the transfer. What pickle refuses goes to the serializer of mpi4py, which a program
+may have replaced, as by ``MPI.pickle.__init__(dill.dumps, dill.loads)``.
 """
 
 from __future__ import annotations
 
 import copyreg
+import importlib
 import io
 import pickle
+import sys
 from collections.abc import Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -61,7 +65,7 @@ class Codec:
         try:
             pickler.dump(value)
         except Exception as error:
-            raise CannotPickle(error) from error
+            return [_by_mpi4py(value, error)]
         return [stream.getbuffer(), *beside]
 
     def decode(self, frames: Sequence[Any]) -> object:
@@ -106,6 +110,29 @@ class Codec:
             self._loaded.clear()
         self._loaded[data] = (dtype, hash(dtype))
         return dtype
+
+
+class _Serialized(NamedTuple):
+    """An object as the serializer of a module of mpi4py has written it. Its pickle loads as the object itself."""
+
+    module: str
+    data: bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load, (self.module, self.data)
+
+
+def _load(module: str, data: bytes) -> object:
+    return importlib.import_module(module).pickle.loads(data)
+
+
+def _by_mpi4py(value: object, refusal: Exception) -> bytes:
+    """Return a pickle of an object that pickle has refused. Raise `CannotPickle` if mpi4py refuses it too."""
+    for module in ("mpi4py.MPI", "mpi4py.util.pkl5"):
+        if module in sys.modules:
+            with suppress(Exception):
+                return pickle.dumps(_Serialized(module, sys.modules[module].pickle.dumps(value)), 5)
+    raise CannotPickle(refusal) from refusal
 
 
 def reduced(array: NDArray[Any]) -> Any:
