@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from taskgraph.backends.launcher import Launched, detect
+from taskgraph.backends.mpi_finalize import finalize_postponed
 from taskgraph.config import Config, Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
@@ -183,12 +184,13 @@ class Job:
         program = replace(program, config=numbered(program.config))
         launched = detect(os.environ)
         reporter = self._reporter(launched)
-        if launched is None:
-            status = run_alone(program, reporter)
-        else:
-            from taskgraph.runtime.rank.rank import run_rank
+        with finalize_postponed():
+            if launched is None:
+                status = run_alone(program, reporter)
+            else:
+                from taskgraph.runtime.rank.rank import run_rank
 
-            status = run_rank(program, reporter)
+                status = run_rank(program, reporter)
         if not status:
             has_finished(self.config)
         return status

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import random
+import subprocess
+import sys
 
 import numpy as np
 from hypothesis import example, given, settings
@@ -66,3 +69,49 @@ def test_functions_compiled_by_numba_draw_the_same_numbers_again():
     first, second = tg.run(main, tasks=2, progress="off")
     assert first[0] != second[0]
     assert tg.run(main, tasks=2, progress="off", rehearse=1) == [first, second]
+
+
+SCRIPT = """
+import json, random
+from random import seed
+import taskgraph as tg
+
+def draws(comm):
+    random.random()
+    found = comm.gather(random.random())
+    random.seed(5)  # it belongs to the task, and not to the next job
+    return found
+
+def job(name):
+    found[name] = tg.run(draws, tasks=2, progress="off")
+
+found = {}
+job("untouched")
+random.random(), random.gauss(0, 1), random.Random(1).random()
+job("drawn from")
+before = random.getstate()
+random.seed(1)
+random.setstate(before)
+job("borrowed")
+seed(7)
+random.random()
+job("seeded")
+job("still seeded")
+random.seed()
+job("seeded by the system")
+random.setstate(random.Random(7).getstate())
+random.random()
+job("set")
+print(json.dumps(found))
+"""
+
+
+def test_only_a_seed_gives_all_tasks_the_same_random_numbers():
+    done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True)
+    found, seven = json.loads(done.stdout), random.Random(7)
+    own, third = found["untouched"], [seven.random() for _ in range(3)][2]
+    assert own[0] != own[1]
+    assert found == {
+        **dict.fromkeys(("untouched", "drawn from", "borrowed", "seeded by the system"), own),
+        **{name: [third, third] for name in ("seeded", "still seeded", "set")},
+    }

@@ -12,6 +12,7 @@ from typing import Any
 
 from taskgraph._native.steps import Count
 from taskgraph.backends.launcher import Launched, detect
+from taskgraph.backends.mpi_finalize import replace_finalize
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -160,6 +161,7 @@ def run(
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
     replace_imported()
+    replace_finalize()  # now, or each task would get the original back with its global variables
     program = Program(function, args)
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
@@ -223,7 +225,7 @@ def _start(job: _LoopJob, program: Program) -> Any:
         program.libraries.end(is_disturbed=program.num_runs > 1)
         if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
             program.private.let_run(min(begun))
-        generators.put_back(before)
+        generators.end_job(before)
         figures.put_back((job.made[0].figures if 0 in job.made else None) or own_figures)
         remove_temporary()
         allow_world()

@@ -17,10 +17,10 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.exchange import exchange
+from taskgraph.loop.state import seeds
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
 from taskgraph.loop.state.kind import Kind, Parts
 
-_AT_IMPORT = random.getstate()
 _LONGEST_SEED = 1 << 32
 """A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
 
@@ -185,9 +185,9 @@ def seed_thread(states: States, task: int) -> None:
     numba: Any = sys.modules.get("numba._helperlib")
     if numba is not None:
         words = states[0][1][:8]
-        seeds = np.random.SeedSequence(words, spawn_key=(task,)).generate_state(16).tobytes()
-        numba.rnd_seed(numba.rnd_get_np_state_ptr(), seeds[:32])
-        numba.rnd_seed(numba.rnd_get_py_state_ptr(), seeds[32:])
+        both = np.random.SeedSequence(words, spawn_key=(task,)).generate_state(16).tobytes()
+        numba.rnd_seed(numba.rnd_get_np_state_ptr(), both[:32])
+        numba.rnd_seed(numba.rnd_get_py_state_ptr(), both[32:])
 
 
 def of_thread() -> dict[str, ctypes.Array[Any]]:
@@ -206,13 +206,20 @@ def begin_job() -> States:
     """
     global _seeded
     states = take()
+    seeds.stop_watching()
     torch: Any = sys.modules.get("torch")
     _seeded = (
-        None if states[0] == _AT_IMPORT else states[0],
+        states[0] if seeds.is_seeded() else None,
         None if np.random.mtrand._rand._bit_generator.seed_seq is not None else states[1],
         None if torch is None or torch.initial_seed() >= _LONGEST_SEED else states[2],
     )
     return states
+
+
+def end_job(states: States) -> None:
+    """Give the generators back to the script, with the states that `begin_job` has returned."""
+    put_back(states)
+    seeds.watch()
 
 
 def first(seed: int, task: int) -> States:

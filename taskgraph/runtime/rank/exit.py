@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from taskgraph._native import exit_guard, system_exit
 from taskgraph.backends.launcher import detect, launchers
 from taskgraph.backends.mpi_files import own_segments, remove_own_segments
+from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
@@ -127,6 +128,7 @@ class _Exit:
             _flush()
             time.sleep(READ_S)
             exit_now(status)
+        finalize_if_asked()
 
 
 def _exit_noted(status: Any = None, /) -> NoReturn:
@@ -163,6 +165,7 @@ def exit_without_mpi(status: int) -> int:
     This also removes the files of MPI in shared memory, including those of dead ranks, as MPI would have done.
     """
     system_exit.forget()
+    never_finalize()
     _exit.status, _exit.without_mpi = status, True
     return status
 
