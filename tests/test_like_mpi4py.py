@@ -33,3 +33,12 @@ def test_every_call_returns_what_it_returns_in_mpi4py(mpirun, tasks, ranks, opti
     done = mpirun.run(CALLS, ranks=ranks, args=[tasks], env=options, ulfm=True, timeout_s=240)
     assert done.stdout.splitlines() == of_mpi4py(tasks), done
     assert ("1 failure survived" in done.stderr) == ("TASKGRAPH_FAULTS" in options)
+
+
+def test_so_do_calls_with_the_datatypes_and_the_serializer_of_the_program(mpirun):
+    program = CALLS.with_name("own_types.py")
+    plain = mpirun.run(program, ranks=3, args=["mpi4py"])
+    assert plain.status == 0 and plain.stdout, plain
+    done = mpirun.run(program, ranks=3, env={"TASKGRAPH_FAULTS": "kill rank=1 step=6"}, ulfm=True)
+    assert done.stdout.splitlines() == plain.stdout.splitlines(), done
+    assert "1 failure survived" in done.stderr

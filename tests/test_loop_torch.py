@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -167,6 +170,42 @@ def a_tensor_that_grows(comm):
 def test_it_is_kept(program):
     once = tg.run(program, tasks=2, progress="off")
     assert repr(tg.run(program, tasks=2, progress="off", rehearse=1)) == repr(once)
+
+
+SHARED = torch.ones(1, requires_grad=True)
+
+
+def hooks_tensors_in_its_loop(comm):
+    lock, found, counted = threading.Lock(), [], []
+    old, bare, new = torch.ones(1, requires_grad=True), torch.nn.Parameter(torch.ones(1)), None
+    first = old.register_hook(lambda gradient, lock=lock: gradient + step)  # no pickle could contain this one
+    for step in getattr(comm, "steps", range)(STEPS):
+        if step == 1:
+            new = torch.nn.Parameter(torch.ones(1)), torch.ones(1, requires_grad=True)
+            handles = [one.register_hook(lambda gradient: 3 * gradient) for one in (old, bare, *new)]
+            bare.register_post_accumulate_grad_hook(lambda tensor: counted.append(tensor.grad.item()))
+        if step == 2 + comm.rank:
+            handles.append(SHARED.register_hook(lambda gradient, by=2 + comm.rank: by * gradient))
+        if step == 5:
+            first.remove()
+        if step == 7:
+            for handle in handles:
+                handle.remove()
+        tensors = old, bare, SHARED, *(new or ())
+        comm.barrier()
+        sum(tensors).backward()
+        found.append([one.grad.item() for one in tensors])
+        for one in tensors:
+            one.grad = None
+    return comm.gather((found, counted))
+
+
+@pytest.mark.parametrize("rehearse", [0, 1])
+def test_the_hooks_of_tensors_are_kept_and_can_be_removed(rehearse):
+    alone = [SimpleNamespace(rank=rank, barrier=lambda: None, gather=lambda one: one) for rank in range(2)]
+    expected = list(map(hooks_tensors_in_its_loop, alone))
+    assert expected[0][0][4] == [15, 3, 2, 3, 3]
+    assert tg.run(hooks_tensors_in_its_loop, tasks=2, progress="off", rehearse=rehearse) == expected
 
 
 def sums_and_goes_back(comm):

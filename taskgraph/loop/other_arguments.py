@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from taskgraph.config import Inputs
+from taskgraph.loop.clocks import Times, times_among
 from taskgraph.loop.state.fingerprint import Prints
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.reach import Unkeepable
@@ -34,11 +35,14 @@ class Start(NamedTuple):
         Checksums of each variable (`LoopState.checksums`).
     objects
         A checksum of each object that they lead to, by path, or nothing if there are many.
+    times
+        The values that may be times (`taskgraph.loop.clocks`).
     """
 
     arguments: Inputs
     variables: Mapping[str, tuple[int, int]]
     objects: Prints
+    times: Times = {}  # noqa: RUF012
 
 
 _MOST = 10_000
@@ -51,7 +55,13 @@ def note_start(arguments: Inputs | None, state: LoopState) -> bytes:
         return b""
     objects = state.prints()
     constants = state.outside.constants
-    return dumps(Start((*arguments, *constants), state.checksums(), objects if len(objects) <= _MOST else {}))
+    times = times_among(state.named_values())
+    return dumps(Start((*arguments, *constants), state.checksums(), objects if len(objects) <= _MOST else {}, times))
+
+
+def read_start(pickled: bytes) -> Start:
+    """Return what `note_start` has pickled."""
+    return Start(*loads(pickled)) if pickled else Start((), {}, {})
 
 
 @contextmanager
@@ -68,7 +78,7 @@ def with_new_values(state: LoopState, before: bytes, now: bytes) -> Iterator[Non
     Unkeepable
         The loop has changed a variable that begins with another value now.
     """
-    old, new = (Start(*loads(one)) if one else Start((), {}, {}) for one in (before, now))
+    old, new = read_start(before), read_start(now)
     differences_ = differences(old.arguments, new.arguments)
     differ = "; ".join(differences_[:3])
     if constants := [one for one in differences_ if one.startswith("global ")]:

@@ -19,6 +19,7 @@ from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.interrupt import Interrupt
+from taskgraph.loop.pkl5 import adapt_pkl5
 from taskgraph.loop.requests import let_mpi4py_wait
 from taskgraph.loop.state.first_answers import FirstAnswers
 from taskgraph.loop.state.late_imports import LateImports
@@ -120,7 +121,8 @@ class Program:
             self.process_wide,
             self.libraries,
         )
-        self.late_imports.after_import = let_mpi4py_wait
+        self.late_imports.after_import = _adapt_mpi4py
+        _adapt_mpi4py()
         self.standard_input = StandardInput()
         self.interrupt = Interrupt()
         self.start_method = StartMethod()
@@ -142,6 +144,17 @@ class Program:
                     "process: the loop must not change it",
                     one,
                 )
+
+    def warn_of_times(self, paths: Iterable[str]) -> None:
+        """Warn once of each variable that has a time from before a checkpoint."""
+        if new := [one for one in paths if f"time in {one}" not in self._warned_of]:
+            self._warned_of.update(f"time in {one}" for one in new)
+            log.warning(
+                "the checkpoint has brought back a time of an earlier run in %s, so a difference to the clock is not "
+                "the time that the job has run: add up the durations of the steps instead, and stop before a time "
+                "limit by SIGUSR1",
+                ", ".join(new[:5]) + (f" and {len(new) - 5} more" if new[5:] else ""),
+            )
 
     def warn_of_threads(self) -> None:
         """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
@@ -199,6 +212,12 @@ class Program:
         positional = len(self._bound.args) - 1
         keywords = dict(zip(self._bound.kwargs, copies[positional:], strict=True))
         return function(comm, *copies[:positional], **keywords)
+
+
+def _adapt_mpi4py() -> None:
+    """Let the modules of mpi4py that are loaded take `comm` and its requests."""
+    let_mpi4py_wait()
+    adapt_pkl5()
 
 
 def _without_partial(function: Any) -> tuple[Callable[..., Any], dict[str, Any]]:

@@ -261,13 +261,15 @@ def let_mpi4py_wait() -> None:
     for theirs, own in (mpi.Request, Request), (mpi.Prequest, PersistentRequest):
         names: dict[str, Any] = gc.get_referents(theirs.__dict__)[0]
         for name in [name for name in names if name[0] != "_" and hasattr(own, name)]:
-            call = _for_both(getattr(theirs, name), getattr(own, name))  # also for `MPI.Request.Wait(request)`
+            call = for_both(getattr(theirs, name), getattr(own, name))  # also for `MPI.Request.Wait(request)`
             names[name] = staticmethod(call) if isinstance(vars(own).get(name), staticmethod) else call
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(theirs))
         _known_to.append(theirs)
 
 
-def _for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:
+def for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:
+    """Return a function that calls `own` for the requests of this module, and `theirs` for those of mpi4py."""
+
     def call(requests: Any, *arguments: Any, **keywords: Any) -> T:
         for one in requests if hasattr(requests, "__len__") else [requests]:
             if isinstance(one, Request):

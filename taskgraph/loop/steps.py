@@ -12,12 +12,14 @@ from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.steps import Count, StepIterator
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
+from taskgraph.loop.clocks import stale
 from taskgraph.loop.mark import Mark
-from taskgraph.loop.other_arguments import note_start, with_new_values
+from taskgraph.loop.other_arguments import note_start, read_start, with_new_values
 from taskgraph.loop.program import Program
 from taskgraph.loop.ranks import look_for_ranks
 from taskgraph.loop.state import generators
 from taskgraph.loop.state.executors import wait_for_calls
+from taskgraph.loop.state.first_answers import has_repeated_time
 from taskgraph.loop.state.liveness import (
     begins_with_receive,
     is_left_as_at_its_end,
@@ -273,8 +275,12 @@ class Steps(StepIterator):
                 "a database or a large file. Use comm.steps for the loop around this one"
             )
         self._was_kept = True
+        fresh = self._state.named_values() if from_file else {}
         with self._refusals(), with_new_values(self._state, mark.start, self.start) if from_file else nullcontext():
             self._state.put_back(mark.state, needs_all=from_file and mark.step is not None)
+        if from_file:
+            first, restored = read_start(mark.start).times, self._state.named_values()
+            self._program.warn_of_times(stale(first, fresh, restored, is_repeated=has_repeated_time()))
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:

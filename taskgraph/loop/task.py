@@ -95,6 +95,8 @@ class TaskState(NamedTuple):
         Number of steps of the loops that have ended, without loops within others.
     modules
         The modules of the program that its function was the first to import.
+    imported
+        Those of `modules` that this task has imported. None: the checkpoint that the job comes from does not say.
     libraries
         The libraries with variables of the task that were loaded since the job began.
     answers
@@ -125,6 +127,7 @@ class TaskState(NamedTuple):
     time: int = 0
     is_from_file: bool = False
     libraries: tuple[str, ...] = ()
+    imported: tuple[str, ...] | None = None
 
 
 class LoopTask(Task):
@@ -281,7 +284,9 @@ class LoopTask(Task):
         """Call the function of the program, and return its result."""
         forbid_world(threading.get_ident())
         self._program.start_method.put_back()
-        self._program.late_imports.begin(self.id, self._then.modules)
+        if self._then.modules and self._then.imported is None:
+            self._program.late_imports.repeats_names = False
+        self._program.late_imports.begin(self.id, self._then.modules, Comm)
         for name in self._then.loggers:
             logging.getLogger(name)
         comm = Comm(self, range(self._num_tasks), self.id)
@@ -374,6 +379,7 @@ class LoopTask(Task):
             steps=(self.mailbox.steps + self.waits_for_boundary, self._steps_before_loop),
             earlier_steps=self._earlier_steps,
             modules=tuple(self._program.late_imports.names),
+            imported=self._program.late_imports.imported_by(self.id),
             libraries=self._program.libraries.loaded,
             answers=self._answers.to_save(),
             loggers=tuple(self._program.process_wide.new_loggers),
@@ -658,6 +664,7 @@ class LoopTask(Task):
             self._put_back(steps, mark)
             if self._then.directory is not None:
                 os.chdir(self._then.directory)
+            self._program.late_imports.put_back(self.id, self._then.imported or ())
             self._replays = False
             self._begin_transcript(self._then.time)
             release_files(threading.get_ident())

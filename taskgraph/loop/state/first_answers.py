@@ -98,6 +98,10 @@ class FirstAnswers:
         """Whether the contents of more files can be remembered."""
         return self._num_bytes < 4 * MOST_BYTES
 
+    def has_asked(self, beginnings: tuple[str, ...]) -> bool:
+        """Return whether the function has asked a question that begins in one of these ways."""
+        return any(question.startswith(beginnings) for question in self._asked)
+
     def first(self, question: str) -> Any:
         """Return the first answer of the first time, or None."""
         return next(iter(self._answers.get(question, ())), None)
@@ -161,6 +165,12 @@ def _asked() -> tuple[FirstAnswers, str] | None:
         return None
     frame = frame_of_program()
     return None if frame is None else (answers, f"{frame.f_code.co_name}:{frame.f_lineno}")
+
+
+def has_repeated_time() -> bool:
+    """Return whether the task of this thread has read a clock that shows the time of its first run."""
+    answers = _of_threads.get(threading.get_ident())
+    return answers is not None and answers.has_asked(("time in ", "now in ", "utcnow in "))
 
 
 def _refuse_missing(answers: FirstAnswers, path: Any) -> None:

@@ -38,6 +38,7 @@ from taskgraph.loop.state.packed import Large, Packed, from_parts, is_large
 from taskgraph.loop.state.reach import Unkeepable
 from taskgraph.loop.state.suspended import reduce_generator
 from taskgraph.loop.state.tables import reduce_table
+from taskgraph.loop.state.tensor_hooks import hooks_of, with_hooks
 from taskgraph.loop.state.tensors import Storages, reduce_loader, reduce_tensor
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
@@ -253,6 +254,10 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return _with_full_name(value, super().reducer_override(value))
         if type(value).__module__ == "itertools":
             return reduced(value)
+        torch: Any = sys.modules.get("torch")
+        is_tensor = torch is not None and isinstance(value, torch.Tensor)
+        if is_tensor and self._task is not _NO_TASK and hooks_of(value):  # a result or a message needs no hooks
+            return with_hooks(self._storages.reduce(value) or value.__reduce_ex__(5), value)
         if shared := self._storages.reduce(value):
             return shared
         if isinstance(value, types.CodeType):
@@ -287,8 +292,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return view
         if type(value) is np.ndarray and not value.dtype.hasobject:
             return reduce_array(value)
-        torch: Any = sys.modules.get("torch")
-        if torch is not None and isinstance(value, torch.Tensor):
+        if is_tensor:
             return reduce_tensor(value) or super().reducer_override(value)
         return super().reducer_override(value)
 

@@ -28,6 +28,7 @@ from taskgraph.loop.state.iterators import ITERATOR
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import HASHED, IDENTITIES
 from taskgraph.loop.state.tables import TABLE, have_same_data, is_of_pandas
+from taskgraph.loop.state.tensor_hooks import Table, hooks_of, set_hooks
 from taskgraph.loop.state.tensors import TENSOR, keep_versions
 
 log = logging.getLogger(__name__)
@@ -99,8 +100,10 @@ class PrivateValues:
         All objects that tasks share, by path. They are the same in each process.
     differing
         The paths of what was not the same in each process when the job began (`keep`).
+    tensors
+        The tensors of which each task has its own content, by path.
     thread_locals
-        Those among them that have other values in each thread.
+        The objects that have other values in each thread.
     runs
         The task that runs.
     add_new
@@ -119,7 +122,8 @@ class PrivateValues:
         self._seen: list[Seen | None] = []  # in the same order
         self._places: dict[int, int | None] = {}  # where an object lies in both lists, by its id
         self._of_tasks: dict[TaskId, Contents] = {}
-        self._tensors: list[Any] = []
+        self.tensors: dict[str, Any] = {}
+        self._hooks: dict[TaskId | None, dict[str, list[Table]]] = {None: {}}  # None: when the job began
         self._versions: dict[TaskId, Callable[[], None]] = {}  # of the tensors, as each task knows them
         self.runs: TaskId | None = None
         self.add_new: Callable[[], None] = lambda: None
@@ -147,7 +151,7 @@ class PrivateValues:
             if kind.levels and _is_small(value) and not (kind.has_hidden_state and is_of_process(value)):
                 self._places[id(value)] = len(self._starts)
                 if kind is TENSOR:
-                    self._tensors.append(value)
+                    self.tensors[path], self._hooks[None][path] = value, hooks_of(value)
                 self._starts.append(Start(path, value, type(value), kind, start or kind.content(value)))
                 self._seen.append(_seen(self._starts[-1]) if start is None or self._starts[-1].is_same() else None)
 
@@ -214,6 +218,11 @@ class PrivateValues:
         start = self._start_of(self.objects[path])
         return start and start.kind.content(start.value)
 
+    def variables_at_start(self, module: object) -> Mapping[str, Any] | None:
+        """Return the variables that a module had when the job began. None: tasks have no own values of them."""
+        start = self._start_of(module)
+        return None if start is None else start.content
+
     def names_at_start(self, names: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the attributes of a module as they were when the job began."""
         start = self._start_of(sys.modules.get(str(names.get("__name__"))))
@@ -227,11 +236,14 @@ class PrivateValues:
         changed = self.changed()
         if self.runs is not None:
             self._of_tasks[self.runs] = {one.path: (one.new_class, _taken_from(one)) for one in changed}
-            if self._tensors:
-                self._versions[self.runs] = keep_versions(self._tensors)
+            if self.tensors:
+                self._versions[self.runs] = keep_versions(self.tensors.values())
+                self._hooks[self.runs] = {path: hooks_of(one) for path, one in self.tensors.items()}
         self._put(self._of_tasks.pop(task, {}), changed)
         if task in self._versions:
             self._versions.pop(task)()
+        for path, hooks in (self._hooks[None] | self._hooks.pop(task, {})).items():
+            set_hooks(self.tensors[path], hooks)
         self.runs = task
         self._look_at_costs(start)
 
@@ -277,6 +289,7 @@ class PrivateValues:
         """Forget what a task has left there."""
         self._of_tasks.pop(task, None)
         self._versions.pop(task, None)
+        self._hooks.pop(task, None)
         if self.runs == task:
             self.runs = None
 

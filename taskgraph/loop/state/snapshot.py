@@ -36,7 +36,7 @@ from taskgraph.loop.state.executors import wait_for_calls
 from taskgraph.loop.state.fingerprint import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.form import form_of
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import BASE, HASHED, LOCK, OBJECT
+from taskgraph.loop.state.kinds import BASE, DICT, HASHED, LOCK, OBJECT
 from taskgraph.loop.state.listing import listing
 from taskgraph.loop.state.liveness import code_within, live_after, rebound_after
 from taskgraph.loop.state.locks import is_held
@@ -53,6 +53,7 @@ from taskgraph.loop.state.pickling import (
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import own_outputs
 from taskgraph.loop.state.reach import INSTEAD, Unkeepable, reach
+from taskgraph.loop.state.tensor_hooks import FirstHooks, set_hooks
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
 
@@ -62,6 +63,8 @@ CONSTANT = 1 << 20
 WATCHED = 1 << 20
 """A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
 
+MOST_NAMED = 100
+"""A dictionary with more items contains data, and not variables."""
 
 _LIST = "Make a list of what it yields: items = iter(list(...))"
 
@@ -122,6 +125,8 @@ class LoopState:
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [one for one, kind in self._found.values() if kind is TENSOR or type(one) is np.ndarray]
         self._paths = {id(value): path for path, (value, _) in self._found.items()}
+        tensors = {path: value for path, (value, kind) in self._found.items() if kind is TENSOR}
+        self._hooks = FirstHooks(private.tensors | tensors)
         inside = [value for value, _ in self._found.values()]
         self.outside = Outside(top, self._frames, (type(task),), inside, modules, private)
         self.outside.begin()
@@ -227,6 +232,14 @@ class LoopState:
             for name, value in variables.items()
         }
 
+    def named_values(self) -> dict[str, object]:
+        """Return the variables, and what the objects and dictionaries that the loop began with contain, by path."""
+        found = self._variables() | _made_outside(self._private)
+        for path, (value, kind) in self._found.items():
+            if kind is OBJECT or (kind is DICT and len(value) <= MOST_NAMED):
+                found.update((path + label, part) for label, part in kind.parts(value))
+        return found
+
     def listing(self) -> str:
         """Return a table of all objects that belong to the state."""
         return listing(self._variables(), (type(self._task),))
@@ -259,13 +272,16 @@ class LoopState:
         results = self._results()
         prints = self._fingerprint(variables)
         kept_settings = settings.take(lambda one: id(one) in self._all_paths(), self._private)
+        hooks = self._hooks.changed()
         self._weak.clear()
         try:
-            state = self._dump((contents, types_, variables, deleted, results, prints, outside, names, kept_settings))
+            parts = contents, types_, variables, deleted, results, prints, outside, names, kept_settings
+            state = self._dump((*parts, *hooks.values()))
         except Exception as error:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
-            raise self._culprit([*contents, *outside, *assigned], variables, error) from error
-        self._look_at_weak((contents, variables, outside, names))
+            hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
+            raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
+        self._look_at_weak((contents, variables, outside, names, hooks))
         return state
 
     def _changed_outside(self, is_alone: bool) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
@@ -377,13 +393,13 @@ class LoopState:
 
     def _known(self) -> dict[str, object]:
         found = {path: value for path, (value, _) in self._found.items()}
-        return self.outside.objects | self._private.objects | found
+        return dict(self._hooks.objects()) | self.outside.objects | self._private.objects | found
 
     def _all_paths(self) -> dict[int, str]:
         """Return the paths of the objects that the restored function has too, by id. A step may have imported some."""
         if len(self._private.objects) != self._num_shared:
             self._num_shared = len(self._private.objects)
-            outside = self.outside.objects | self._private.objects
+            outside = dict(self._hooks.objects()) | self.outside.objects | self._private.objects
             self._paths = {id(value): path for path, value in outside.items()} | self._paths
         return self._paths
 
@@ -410,7 +426,7 @@ class LoopState:
             Whether the state must contain all variables that the program has now.
         """
         unpickler = StateUnpickler(state, self._known(), self._task)
-        contents, types_, variables, deleted, results, before, outside, names, kept_settings = unpickler.load()
+        contents, types_, variables, deleted, results, before, outside, names, kept_settings, *hooks = unpickler.load()
         added = [name for name in self._variables() if name not in (*variables, *deleted)] if needs_all else []
         if added:
             raise Unkeepable(added[0], "not in the saved state")
@@ -420,6 +436,8 @@ class LoopState:
         self._fill_outside(outside, names)
         settings.put_back(kept_settings)
         self._fill(contents, unpickler.iterators)
+        for tensor, tables in hooks:
+            set_hooks(tensor, tables)
         put_back_results(self.outside.cached | self._inner_cached, results)
         figures.restore(variables.get(figures.NAME, {}))
         for of, frame in self._named_frames():
