@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -41,6 +42,23 @@ def test_a_warning_by_hand_leads_to_a_checkpoint_and_a_requeue_that_goes_on_from
     assert_gone_on(job)
     assert "Slurm queues job" in job.text()
     assert_nothing_left(lab, lab.names)
+
+
+def test_a_task_of_an_array_that_stops_is_queued_again_alone(
+    lab: Lab, submit: Callable[..., Batch], checkpoint: dict[str, str]
+):
+    """The task that starts last has the id of the whole array."""
+    job = submit(ring("--requeue"), "--array=0-1", "--ntasks=1", "--requeue", env=checkpoint)
+    lab.wait_for(lambda: job.epochs().count(20) == 2, "both tasks run", LIMIT_S)
+    lab.run(HEAD, "scancel", "--signal=USR1", "--batch", f"{job.number}_1")
+    lab.wait_for(lambda: job.epochs().count(EPOCHS - 1) == 2, "both tasks reach their end", LIMIT_S)
+    lab.wait_for(lambda: not lab.run(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
+    shown = [lab.run(HEAD, "scontrol", "-o", "show", "job", f"{job.number}_{task}") for task in (0, 1)]
+    assert [re.findall(r"JobState=(\w+).*Restarts=(\d+)", one) for one in shown] == [
+        [("COMPLETED", "0")],
+        [("COMPLETED", "1")],
+    ], job.text()
+    assert f"Slurm queues job {job.number}_1 again" in job.text()
 
 
 def test_the_warning_before_the_time_limit_does_the_same(
