@@ -48,8 +48,13 @@ def test_variables_and_the_home_are_expanded(here, text, path):
     assert locate(text, {"SCRATCH": "/big"}).path == path.format(here=here)
 
 
-def test_a_password_may_have_a_dollar_and_is_not_shown():
-    assert locate("memory://me:pa$word@host/ck", {}).shown == "memory://host/ck"
+def test_a_password_may_have_a_dollar_and_is_not_shown(capfd):
+    url = "memory://me:pa$word@host/ck"
+    fail_in(url, 14)
+    assert job(url).start() == 0
+    said = capfd.readouterr().err
+    assert " at memory://host/ck" in said
+    assert "word" not in said
 
 
 @pytest.mark.parametrize(

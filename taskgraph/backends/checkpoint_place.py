@@ -57,11 +57,12 @@ def locate(text: str, environ: Mapping[str, str]) -> Place:
     expanded = text if mistake else _VARIABLE.sub(lambda found: _value(found, environ), text)
     fs, path = _directory(expanded)
     if mistake and not _is_directory(fs, path):
-        raise UsageError(f"checkpoint={_without_login(text)!r} {mistake}")
-    return Place(fs, path.rstrip("/"), _without_login(expanded), _former(text, fs, path))
+        raise UsageError(f"checkpoint={without_login(text)!r} {mistake}")
+    return Place(fs, path.rstrip("/"), without_login(expanded), _former(text, fs, path))
 
 
-def _without_login(text: str) -> str:
+def without_login(text: str) -> str:
+    """Return a path or URL for a message: without the user and the password."""
     return _LOGIN.sub("//", text) if _URL.match(text) else text
 
 
@@ -126,5 +127,5 @@ def _of_fsspec(url: str) -> tuple[Any, str]:
     try:
         fs, path = url_to_fs(url)
     except Exception as error:
-        raise CheckpointError(f"fsspec cannot use the URL checkpoint={_without_login(url)!r}: {error}") from error
+        raise CheckpointError(f"fsspec cannot use the URL checkpoint={without_login(url)!r}: {error}") from error
     return fs, str(path)

@@ -6,6 +6,7 @@ import logging
 import time
 from dataclasses import dataclass
 
+from taskgraph.backends.checkpoint_place import without_login
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
@@ -61,7 +62,8 @@ class ResumePoint:
 
     def where(self, url: str | None) -> str:
         """Describe the location of `newest` for the user."""
-        return f"{url}, the final state of a run with fewer epochs" if self.is_extended else str(url)
+        shown = without_login(str(url))
+        return f"{shown}, the final state of a run with fewer epochs" if self.is_extended else shown
 
 
 class CheckpointCatalog:

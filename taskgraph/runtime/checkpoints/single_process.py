@@ -326,7 +326,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Wait for the thread while it makes progress. Return True if it has ended."""
         while self._thread is not None and self._thread.is_alive():
             if self._clock() - self._progress_at > END_S:
-                log.warning("the checkpoint store %s does not answer at the end of the job", self._config.checkpoint)
+                log.warning("the checkpoint store %s does not answer at the end of the job", self._catalog.store.url)
                 return False
             self._thread.join(JOIN_S)
         return True

@@ -182,7 +182,7 @@ class CheckpointThread:
         if self._thread.is_alive() and self._is_root:
             log.warning(
                 "%s does not answer at the end of the job%s",
-                self._config.checkpoint,
+                self._heartbeat.store.url,
                 ": the next run of this name may resume from its last checkpoint" if finished else "",
             )
 
