@@ -82,10 +82,12 @@ def divide(message: Message, items: int, size: int, argument: str, *, may_differ
         if items % size and not may_differ:
             raise UsageError(f"{argument} has {items} items, which cannot be divided evenly among {size} tasks")
         counts = [items // size + (at < items % size) for at in range(size)]
-    counts = [int(counts)] * size if _is_integer(counts) else [int(count) for count in counts]
+    else:
+        counts = [int(counts)] * size if _is_integer(counts) else [int(count) for count in counts]
     if starts is None:
-        starts = accumulate(counts[:-1], initial=0)
-    starts = [int(starts) * at for at in range(size)] if _is_integer(starts) else [int(start) for start in starts]
+        starts = list(accumulate(counts[:-1], initial=0))
+    else:
+        starts = [int(starts) * at for at in range(size)] if _is_integer(starts) else [int(start) for start in starts]
     if len(counts) != size or len(starts) != size:
         raise UsageError(f"{argument} has counts for {len(counts)} tasks, and there are {size}")
     _check_range(items, counts, starts, argument)
@@ -103,7 +105,7 @@ class Message(NamedTuple):
 
 def split(buffer: Any, argument: str) -> Message:
     """Split an argument into its parts, by the rules of mpi4py."""
-    if not isinstance(buffer, list | tuple):
+    if not isinstance(buffer, (list, tuple)):
         return Message(buffer)
     if not 2 <= len(buffer) <= 4:
         raise UsageError(f"{argument} is a {type(buffer).__name__} of {len(buffer)} items: use an array")
@@ -170,7 +172,7 @@ def _check_range(items: int, counts: Sequence[int], starts: Sequence[int], argum
 
 
 def _is_integer(value: object) -> bool:
-    return isinstance(value, int | np.integer)
+    return isinstance(value, (int, np.integer))  # `|` would make a new type in each call
 
 
 def fill(target: NDArray[Any], value: object, whence: str) -> int:

@@ -252,7 +252,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def _content(self, buffer: Any) -> NDArray[Any]:
         """Return what the send buffer of a collective contains."""
-        return np.asarray(self._read_buffer(buffer, "sendbuf"))
+        return np.asarray(select(buffer, "sendbuf")) if is_selection(buffer) else flat(buffer, "sendbuf")
 
     def _vector(self, buffer: Any, argument: str, *, may_differ: bool) -> Vector | Selections:
         """Read a buffer that has a part for each task."""

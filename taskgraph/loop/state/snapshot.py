@@ -53,7 +53,7 @@ from taskgraph.loop.state.pickling import (
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import own_outputs
 from taskgraph.loop.state.reach import INSTEAD, Unkeepable, reach
-from taskgraph.loop.state.tensor_hooks import FirstHooks, set_hooks
+from taskgraph.loop.state.tensor_hooks import FirstHooks, is_handle, set_hooks
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
 
@@ -458,7 +458,8 @@ class LoopState:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
         for path, content in sorted(contents, key=lambda one: self._found[one[0]][1] in HASHED):
             value, kind = self._found[path]
-            kind.fill(value, content)
+            if not is_handle(value):
+                kind.fill(value, content)
             self._first.pop(path, None)
         for iterator, index in iterators:
             iterator.__setstate__(index)

@@ -37,6 +37,11 @@ def set_hooks(tensor: Any, tables: Iterable[Table]) -> None:
             setattr(tensor, name, table)
 
 
+def is_handle(value: object) -> bool:
+    """Return whether an object is the handle of a hook. It never changes, and a checkpoint may have a wrong table."""
+    return (type(value).__module__, type(value).__name__) == ("torch.utils.hooks", "RemovableHandle")
+
+
 def with_hooks(made: tuple[Any, ...], tensor: Any) -> tuple[Any, ...]:
     """Return how to make a tensor again with its gradient and its hooks, given how to make it."""
     return *made[:2], (tensor.grad, hooks_of(tensor)), None, None, _complete
