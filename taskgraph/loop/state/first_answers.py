@@ -210,7 +210,8 @@ def earlier_content(path: Any) -> bytes | None:
     content = answers.first(f"content of {place}")
     if content is None or (_exists(place) and _STAT(place).st_mtime_ns == content.time):
         return None
-    if _exists(place) and _content_of(place).data == content.data:  # it was only copied or touched
+    # It may only have been copied or touched. After a failure, a look into a file that undone steps wrote is refused.
+    if not is_hiding() and _exists(place) and _content_of(place).data == content.data:
         return None
     return content.data  # type: ignore[no-any-return]
 
