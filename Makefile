@@ -48,10 +48,10 @@ tests: build
 
 torch-test: build
 	pip install --quiet '$(TORCH)'
-	python -m pytest -W error tests/test_examples.py tests/test_loop_torch.py -k 'train or torch'
+	python -m pytest -W error tests/test_examples.py tests/loop/test_loop_torch.py -k 'train or torch'
 
 cluster-test: build
-	python -m pytest -W error tests/cluster tests/test_checkpoint_file.py
+	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
 
 # The interpreter
 $(VENV)/.made:

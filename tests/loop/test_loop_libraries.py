@@ -21,7 +21,7 @@ import sympy
 import taskgraph as tg
 from taskgraph.loop.state.libraries.compiled import pointed_at
 
-PROGRAM = Path(__file__).with_name("programs") / "in_libraries.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "in_libraries.py"
 STEPS = [
     "variables", "containers", "of_thread", "classes", "settings", "returned_objects", "new_attributes", "options",
     "late_import", "static_variables", "late_static_variables", "generators_of_c", "through_helpers", "flag",

@@ -9,7 +9,7 @@ import pytest
 
 from taskgraph.testing import spmd
 
-CALLS = Path(__file__).parent / "programs" / "calls.py"
+CALLS = Path(__file__).parents[1] / "programs" / "calls.py"
 
 
 @cache

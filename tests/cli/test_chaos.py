@@ -19,7 +19,7 @@ from taskgraph.testing.chaos import check_command, draws
 from taskgraph.testing.mpirun import command
 from taskgraph.testing.proofs import Comparison, judge, read
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 GOSSIP = ROOT / "tests" / "programs" / "gossip.py"
 LOST = "all copies of task 1 are lost: ranks 1, 2 held it"
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parent / "programs" / "slot_writers.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "slot_writers.py"
 SECONDS = 2.5
 
 

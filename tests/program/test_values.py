@@ -21,7 +21,7 @@ from programs.carry import carrying
 import taskgraph as tg
 from taskgraph._native.message import eager_bytes
 
-PROGRAMS = Path(__file__).parent / "programs"
+PROGRAMS = Path(__file__).parents[1] / "programs"
 MPI_ENV = {"PYTHONPATH": os.pathsep.join(filter(None, [str(PROGRAMS.parent), os.environ.get("PYTHONPATH")]))}
 
 by_both_ways = pytest.mark.parametrize("ranks", [1, 2], ids=["within a rank", "between ranks"])

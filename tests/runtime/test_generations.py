@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-PROGRAM = Path(__file__).parent / "programs" / "generations.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "generations.py"
 
 
 def test_what_is_late_is_drained_so_that_its_sender_goes_on_and_never_delivered(mpirun):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from supervised import LIMIT_S, kill_launcher, supervised
 
-PROGRAM = Path(__file__).with_name("programs") / "several.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "several.py"
 RESULTS = ["loop 760", "graph 20000", "loop 1520"]
 
 

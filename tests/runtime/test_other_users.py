@@ -218,7 +218,7 @@ def test_a_stranger_cannot_end_a_job_through_its_etcd(mallory: User, mpirun) -> 
 
 LISTENS = """
 import os, sys
-sys.path.insert(0, sys.argv[1])
+sys.path[:0] = sys.argv[1:]
 from test_other_users import ports_of
 from taskgraph.backends.mpi import open_communicator
 communicator = open_communicator()
@@ -229,7 +229,7 @@ communicator.Barrier()
 
 @pytest.mark.parametrize("ulfm", [False, True])
 def test_ranks_of_one_machine_listen_at_no_port(mpirun, ulfm: bool) -> None:
-    done = mpirun.run(LISTENS, ranks=2, args=[Path(__file__).parent], ulfm=ulfm)
+    done = mpirun.run(LISTENS, ranks=2, args=Path(__file__).parents[:2], ulfm=ulfm)
     assert done.stdout.splitlines() == ["[]", "[]"], done
 
 

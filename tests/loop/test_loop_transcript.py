@@ -13,7 +13,7 @@ from hypothesis.extra.numpy import array_shapes, arrays, scalar_dtypes
 
 from taskgraph.loop.transcript import MOST_ENTRIES, Transcript, sample
 
-PROGRAM = Path(__file__).with_name("programs") / "unseen.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "unseen.py"
 WARNING = "differ from their first run"
 
 values = st.recursive(

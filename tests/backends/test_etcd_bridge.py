@@ -17,7 +17,7 @@ TIMEOUT_S = 60
 
 def run(code: str, *path: Path) -> str:
     """Run code in a fresh interpreter, with warnings as errors, and return what it prints."""
-    environment = {"PYTHONPATH": ":".join(map(str, [*path, Path(__file__).parent.parent])), "PYTHONWARNINGS": "error"}
+    environment = {"PYTHONPATH": ":".join(map(str, [*path, Path(__file__).parents[2]])), "PYTHONWARNINGS": "error"}
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(code)],
         env=environment,

@@ -9,7 +9,7 @@ from programs import put_then_write
 
 import taskgraph as tg
 
-PROGRAM = Path(__file__).parent / "programs" / "put_then_write.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "put_then_write.py"
 AS_PUT = [f"task {task} got another value than was put of: nothing" for task in range(2)]
 
 

@@ -19,7 +19,7 @@ from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER, processes
 from taskgraph.testing.spmd import Running
 
-PROGRAM = Path(__file__).with_name("programs") / "stoppable.py"
+PROGRAM = Path(__file__).parents[2] / "programs" / "stoppable.py"
 TOTAL, AT = "total 132", 6
 LIMIT_S = 90.0
 LAUNCHERS = {

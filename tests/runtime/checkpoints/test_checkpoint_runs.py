@@ -20,11 +20,11 @@ from taskgraph.cli.main import main
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.protocol.single_run import Heartbeat
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter, first_heartbeat
-from tests.test_checkpoint_single_process import EPOCHS, complete, job
+from tests.runtime.checkpoints.test_checkpoint_single_process import EPOCHS, complete, job
 
 PROGRAM = """
 import os, sys, time
-import tests.test_checkpoint_single_process as t
+import tests.runtime.checkpoints.test_checkpoint_single_process as t
 
 def take(self, ins, outs, take=t.Node.take):
     take(self, ins, outs)
@@ -48,7 +48,7 @@ sys.exit(t.job(sys.argv[1], checkpoint_every=4, **eval(sys.argv[3])).start())
 def start(url, *, stays: bool, user: int = 0, **options) -> subprocess.Popen[str]:
     """Start the job in a process of its own. If it is to stay it does in epoch 20, and has written a checkpoint."""
     command = [sys.executable, "-c", PROGRAM, str(url), "stay" if stays else "go", repr(options), str(user)]
-    where = Path(__file__).parent.parent
+    where = Path(__file__).parents[3]
     process = subprocess.Popen(command, cwd=where, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     if stays:
         assert process.stdout is not None

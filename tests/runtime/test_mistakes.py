@@ -13,7 +13,7 @@ import pytest
 
 from taskgraph.testing import spmd
 
-PROGRAM = Path(__file__).parent / "programs" / "mistakes.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "mistakes.py"
 
 # Rank 1 runs task 1. What a line of ours has to say, for each mistake.
 NAMED = {

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parent / "programs" / "transports.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "transports.py"
 
 
 @pytest.fixture
