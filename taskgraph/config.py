@@ -23,7 +23,7 @@ from taskgraph.spelling import read_duration, read_switch
 Placement = Literal["buddy", "dedicated"]
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
-Resuming = Literal["auto", "never", "require"]
+Resuming = Literal["auto", "never", "require", "changed"]
 Inputs: TypeAlias = tuple[tuple[str, str], ...]
 """What the results of a driver depend on: the path of each entry, and a text that is the same for equal values."""
 
@@ -71,7 +71,7 @@ class Config:
     resume: Resuming = "auto"
     """``"auto"``: resume from the newest complete checkpoint of this job, if there is one and the job has not finished
     or now has more epochs; ``"require"``: resume, whichever user wrote the checkpoint, or fail if there is none;
-    ``"never"``: start from the beginning."""
+    ``"changed"``: like ``"auto"``, although the inputs differ; ``"never"``: start from the beginning."""
     inputs: Inputs = ()
     """What else the results depend on. The job does not resume from a checkpoint that was made with other inputs. This
     option cannot be set in the environment."""

@@ -56,8 +56,8 @@ class Job:
         their cost and `mtbf_s`.
     resume
         Whether to resume from the newest complete checkpoint. ``"auto"``, the default: if there is one; ``"never"``:
-        start from the beginning; ``"require"``: fail if there is none. Only ``"require"`` accepts checkpoints that
-        another user has written.
+        start from the beginning; ``"require"``: fail if there is none; ``"changed"``: like ``"auto"``, although the
+        inputs differ. Only ``"require"`` accepts checkpoints that another user has written.
     inputs
         What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
         or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the

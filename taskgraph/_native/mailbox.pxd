@@ -43,6 +43,7 @@ cdef class Mailbox:
     cdef int64_t limit          # number of unread messages from which on senders have to wait
     cdef set waiting            # tasks that have been asked to wait
     cdef public int64_t steps
+    cdef public int64_t balance
     cdef int restrain(self, int source) except -1
     cdef int tell_senders(self) except -1
     cdef list having_values(self, list numbers)

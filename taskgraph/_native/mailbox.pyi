@@ -62,6 +62,13 @@ class Mailbox:
     """Whether the task may use the mailbox directly, and this is its thread. The owner sets it, in this thread."""
     steps: int
     """Number of steps that the task has begun, without the first step of each loop."""
+    balance: int
+    """Number of values that the task has sent, less those that have arrived for it."""
+    def restore(self, state: Any, balance: int) -> None:
+        """Take on the `state` and the `balance` of a snapshot. The unread values come after those that it has."""
+    @property
+    def in_flight(self) -> int | None:
+        """The number of values that the task has sent, less those that it has read. None if a receive is open."""
     state: Any
     """Everything that the mailbox contains, for a snapshot."""
 

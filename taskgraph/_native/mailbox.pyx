@@ -117,6 +117,8 @@ cdef class Mailbox:
         mailbox itself does not check it.
     steps : int
         Number of steps that the task has begun, without the first step of each loop.
+    balance : int
+        Number of values that the task has sent, less those that have arrived for it.
     """
 
     def __init__(self, int id, owner):
@@ -180,6 +182,18 @@ cdef class Mailbox:
             receive.message = message
             self.receives[number] = receive
 
+    def restore(self, state, int64_t balance):
+        """Take on the `state` and the `balance` of a snapshot. The unread values come after those that it has."""
+        arrived = self.unread
+        self.state, self.balance = state, balance
+        for message in arrived:
+            self.take(message)
+
+    @property
+    def in_flight(self):
+        """The number of values that the task has sent, less those that it has read. None if a receive is open."""
+        return None if self.receives else self.balance + len(self.unread)
+
     # ---- for the router ----
 
     cdef int take(self, TaskMessage message) except -1:
@@ -187,6 +201,7 @@ cdef class Mailbox:
         cdef PyObject* one
         cdef Py_ssize_t at = 0
         cdef Receive receive
+        self.balance -= 1
         while PyDict_Next(self.receives, &at, NULL, &one):
             receive = <Receive>one
             if receive.message is None and receive.fits(message):
@@ -210,6 +225,7 @@ cdef class Mailbox:
         if not is_synchronous(message):
             return False
         self.router.owed.append((self.id, message))
+        self.balance += 1
         return True
 
     cdef int restrain(self, int source) except -1:
@@ -298,10 +314,12 @@ cdef class Mailbox:
         if self.router.for_scheduler or self.router.full:
             self.owner.before_send(destination)
         try:
-            return self.router.send(self.id, destination, context, tag, value, copy)
+            self.router.send(self.id, destination, context, tag, value, copy)
         except EpochAborted as error:
             self.owner.interrupted(error)
             raise
+        self.balance += 1
+        return 0
 
     def send_synchronously(self, int destination, int context, int tag, value):
         """Send a value. Return the number of an open receive that completes when the other task has received it."""

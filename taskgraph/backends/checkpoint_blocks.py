@@ -17,6 +17,8 @@ Memory: TypeAlias = "memoryview | bytes | bytearray"
 
 BLOCK = 64 << 10
 """Bytes of a block. The last one of a part may be shorter."""
+DIGEST = 16
+"""Bytes of the digest of a block."""
 
 
 class Run(NamedTuple):
@@ -40,6 +42,10 @@ class BlockIndex:
         for part, digests in enumerate(self._digests):
             for block, digest in enumerate(digests):
                 self._places.setdefault(digest, (part, block))
+
+    def encode(self) -> bytes:
+        """Return the digests of all blocks, in their order."""
+        return b"".join(digest for digests in self._digests for digest in digests)
 
     def find(self, later: BlockIndex) -> tuple[Run, ...]:
         """Return the blocks of a later state that this one has too, in few runs."""

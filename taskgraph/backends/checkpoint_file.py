@@ -4,31 +4,37 @@
 
     0     magic (8 bytes), length of the head (8)
     16    head: JSON that names the job, the task and the boundary, and lists the parts
-    ...   the parts, one after the other: the bytes of each array, then the byte strings. Blocks that the file of an
-          earlier checkpoint contains are left out (`checkpoint_blocks`)
+    ...   the digest of each block of each part (XXH3, 128 bits), then the checksum of all so far
+    ...   the parts, one after the other: the bytes of each array, then the byte strings. Blocks that another file
+          contains are left out (`checkpoint_blocks`)
     -16   the checksum of everything before it (XXH3, 128 bits)
 
-The reader never creates a dtype from a file. It compares the dtype's description with that of the program's own array.
-It unpickles only the calls that wait for a commit (`WAITING`). It checks every number against the size of the file.
+With the digests a reader can check a single block, and files can tell which blocks they have in common. Formats 1 and 2
+have another magic, and neither the digests nor their checksum.
+
+The reader unpickles nothing, and checks every number against the size of the file.
 """
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import xxhash
 
-from taskgraph.backends.checkpoint_blocks import BLOCK, Memory, Run, own_ranges, read_runs
+from taskgraph.backends.checkpoint_blocks import BLOCK, DIGEST, BlockIndex, Memory, Run, own_ranges, read_runs
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.program.on_commit import CALLS
 
-_MAGIC = b"tgckpt1\n"
+_MAGIC = b"tgckpt3\n"
+_FORMATS = {b"tgckpt1\n": 2, _MAGIC: 3}
 _LEAD = struct.Struct("<8sQ")
 _CHECK = 16
 _CHUNK = 64 * BLOCK
@@ -40,6 +46,9 @@ class Stream(Protocol):
 
     def read(self, size: int = -1, /) -> bytes:
         """Return up to `size` bytes; an empty string at the end of the file."""
+
+    def seek(self, position: int, /) -> Any:
+        """Go to a position, counted from the beginning."""
 
     def write(self, data: Any, /) -> Any:
         """Append data to the file."""
@@ -86,6 +95,8 @@ class Head:
         The parts, and the number of bytes of each.
     base, runs
         The name of the checkpoint whose file for this task contains some of the blocks, and which. Empty: none.
+    format
+        The format of the file. Format 1 counts as 2, which has only added to it.
     """
 
     job: str
@@ -100,6 +111,7 @@ class Head:
     lengths: tuple[int, ...]
     base: str = ""
     runs: tuple[Run, ...] = ()
+    format: int = 3
 
     def encode(self) -> bytes:
         """Return the bytes of the file that precede the first part."""
@@ -145,7 +157,9 @@ def memory_of(array: np.ndarray[Any, Any]) -> memoryview:
     return array.ravel(order="K").view(np.uint8).data
 
 
-def write(stream: Stream, head: Head, parts: Sequence[Memory], is_good: Callable[[], bool]) -> bool:
+def write(
+    stream: Stream, head: Head, parts: Sequence[Memory], is_good: Callable[[], bool], blocks: BlockIndex | None = None
+) -> bool:
     """Write a complete file, and return False if the parts changed meanwhile.
 
     Parameters
@@ -155,10 +169,13 @@ def write(stream: Stream, head: Head, parts: Sequence[Memory], is_good: Callable
     is_good
         Returns True while nobody has changed the parts. It is called before each piece and at the end. Once it has
         returned False, the file has no valid checksum, and readers reject it.
+    blocks
+        The digests of the parts, if the caller has them.
     """
     check = xxhash.xxh3_128()
     own = (memoryview(parts[part])[start:stop] for part, start, stop in own_ranges(head.lengths, head.runs))
-    pieces: list[Memory] = [head.encode(), *own]
+    front = head.encode() + (blocks or BlockIndex(parts)).encode()
+    pieces: list[Memory] = [front, xxhash.xxh3_128_digest(front), *own]
     for piece in pieces:
         memory = memoryview(piece)
         for at in range(0, len(memory), _CHUNK):
@@ -178,7 +195,7 @@ def own_bytes(head: Head) -> int:
 
 
 class Reader:
-    """Reads a file once, from beginning to end.
+    """Reads a file once from beginning to end, or any pieces of it by `read`.
 
     Parameters
     ----------
@@ -203,24 +220,62 @@ class Reader:
     def __init__(self, stream: Stream, size: int) -> None:
         self._stream = stream
         self._check = xxhash.xxh3_128()
+        self._digests = b""
         self.head = self._head(size)
         self.base: Reader | None = None
+        self._first_blocks = [0, *itertools.accumulate(-(-length // BLOCK) for length in self.head.lengths)]
+        self._ranges = list(own_ranges(self.head.lengths, self.head.runs))
+        first = size - _CHECK - own_bytes(self.head)
+        self._positions = list(itertools.accumulate((stop - start for _, start, stop in self._ranges), initial=first))
 
     def _head(self, size: int) -> Head:
         lead = self._take(_LEAD.size)
         magic, length = _LEAD.unpack(lead)
-        if magic != _MAGIC:
+        if magic not in _FORMATS:
             raise CheckpointDamaged("it is not a checkpoint file")
         if length > min(size, _MOST_HEAD):
             raise CheckpointDamaged(f"its head claims {length} bytes")
         body = self._take(length)
         try:
-            head = _decode(json.loads(body))
+            head = replace(_decode(json.loads(body)), format=_FORMATS[magic])
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise CheckpointDamaged(f"its head cannot be read: {error!r}") from error
-        if _LEAD.size + length + own_bytes(head) + _CHECK != size:
+        digests = DIGEST * sum(-(-one // BLOCK) for one in head.lengths)
+        if _LEAD.size + length + (digests + _CHECK) * (head.format > 2) + own_bytes(head) + _CHECK != size:
             raise CheckpointDamaged(f"its size of {size} bytes does not match its head")
+        if head.format > 2:
+            self._digests = self._take(digests) if digests else b""
+            if self._check.digest() != self._take(_CHECK):
+                raise CheckpointDamaged("its head does not match its checksum")
         return head
+
+    def read(self, part: int, start: int = 0, stop: int | None = None) -> bytearray:
+        """Return some bytes of a part of a file of format 3. Only their blocks are read. Raises CheckpointDamaged."""
+        if not 0 <= part < len(self.head.lengths):
+            raise CheckpointDamaged(f"it has no part {part}")
+        stop = self.head.lengths[part] if stop is None else stop
+        if not 0 <= start <= stop <= self.head.lengths[part]:
+            raise CheckpointDamaged(f"its part {part} has no bytes {start} to {stop}")
+        found = bytearray()
+        for block in range(start // BLOCK, -(-stop // BLOCK)):
+            data, at = self._block(part, block), DIGEST * (self._first_blocks[part] + block)
+            if xxhash.xxh3_128_digest(data) != self._digests[at : at + DIGEST]:
+                raise CheckpointDamaged("its content does not match its checksum")
+            found += memoryview(data)[max(start - block * BLOCK, 0) : stop - block * BLOCK]
+        return found
+
+    def _block(self, part: int, block: int) -> bytes:
+        """Return a block from this file, or from its base."""
+        start = block * BLOCK
+        at = bisect.bisect_right(self._ranges, (part, start), key=lambda one: one[:2]) - 1
+        if at >= 0 and self._ranges[at][0] == part and start < self._ranges[at][2]:
+            self._stream.seek(self._positions[at] + start - self._ranges[at][1])
+            return self._stream.read(min(BLOCK, self._ranges[at][2] - start))
+        at = bisect.bisect_right(self.head.runs, (part, block), key=lambda run: run[:2]) - 1
+        if self.base is None or at < 0:
+            raise CheckpointDamaged(f"it lacks block {block} of part {part}")
+        run = self.head.runs[at]
+        return self.base._block(run.base_part, run.base_block + block - run.block)
 
     def fill(self, targets: Sequence[Memory]) -> None:
         """Copy each part into a target of its length. After CheckpointDamaged the content of the targets is invalid."""

@@ -334,7 +334,7 @@ class CheckpointStore:
                 head = based
         with self._converted_errors(f"write task {head.task} of {name}"):
             path = self._file(name, f"{_CHANGES if head.base else 'task-'}{head.task}")
-            is_written = self._put(path, lambda stream: write(stream, head, parts, is_good))
+            is_written = self._put(path, lambda stream: write(stream, head, parts, is_good, now))
         if is_written and not head.base:
             self._indices[head.task] = {**known, name: now}
         return is_written

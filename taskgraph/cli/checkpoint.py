@@ -1,4 +1,4 @@
-"""``taskgraph checkpoint``: list checkpoints, verify them, and show what they contain."""
+"""``taskgraph checkpoint``: list checkpoints, verify them, and show and export what they contain."""
 
 from __future__ import annotations
 
@@ -6,13 +6,21 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 
 import click
 
+from taskgraph.backends.checkpoint_file import LOOP
 from taskgraph.backends.checkpoint_store import CheckpointStore, jobs_at
-from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError
+from taskgraph.backends.checkpoint_values import bytes_of, describe, leaves
+from taskgraph.cli.export import arrays_of, writer_of
+from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError, UsageError
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of
 from taskgraph.runtime.checkpoints.heartbeat import find_live, first_heartbeat
+from taskgraph.runtime.checkpoints.loading import load_checkpoint
+from taskgraph.runtime.checkpoints.values import Values
+
+_MOST_ROWS = 30
 
 _job = click.option("--job", help="Only checkpoints of this job.")
 
@@ -83,8 +91,9 @@ def verify(url: str, name: str | None, job: str | None) -> None:
 @click.argument("url")
 @click.argument("name", required=False)
 @_job
-def show(url: str, name: str | None, job: str | None) -> None:
-    """Show the protected state in one checkpoint, or in all."""
+@click.option("--task", type=click.IntRange(0), help="Only this task, with all its values.")
+def show(url: str, name: str | None, job: str | None, task: int | None) -> None:
+    """Show the paths, shapes and sizes of the values in one checkpoint, or in all."""
     with _errors():
         for store, one in _chosen(url, job, name):
             manifest = store.manifest(one)
@@ -96,11 +105,55 @@ def show(url: str, name: str | None, job: str | None) -> None:
                 f"{store.job} {one}: boundary {one.boundary}, {manifest.num_tasks} tasks, generation {one.generation} "
                 f"of run {one.run}, which started from {f'boundary {first}' if first else 'the beginning'}"
             )
-            for task in range(manifest.num_tasks):
-                with store.open_task(manifest, task) as reader:
-                    head = reader.head
-                parts = zip(head.parts, head.lengths, strict=True)
-                click.echo(f"  task {task}: " + "; ".join(f"{p.describe()} ({n} bytes)" for p, n in parts))
+            for number in range(manifest.num_tasks) if task is None else [_task_in(manifest.num_tasks, task)]:
+                most = None if task is not None else _MOST_ROWS * (number == 0)
+                click.echo("\n".join(_lines_of_task(store, manifest, number, most)))
+
+
+def _lines_of_task(store: CheckpointStore, manifest: Manifest, task: int, most: int | None) -> Iterator[str]:
+    """Describe the file of a task, with at most so many values of a loop."""
+    with store.open_task(manifest, task) as reader:
+        head = reader.head
+        values = Values(store, manifest, task, reader) if LOOP in head.parts else None
+    if values is None:
+        parts = zip(head.parts, head.lengths, strict=True)
+        yield f"  task {task}: " + "; ".join(f"{part.describe()} ({length} bytes)" for part, length in parts)
+        return
+    where = "format 2, which only the program can read" if head.format < 3 else f"step {values.step}"
+    yield f"  task {task}: {where}, {sum(head.lengths):,} bytes"
+    rows = [row for name, node in values.table.items() for row in leaves(name, node)]
+    shown = rows if most is None else sorted(rows, key=lambda row: -bytes_of(row[1]))[:most]
+    width = max((len(path) for path, _ in shown), default=0)
+    for path, node in shown:
+        yield f"    {f'{bytes_of(node):,}' if bytes_of(node) else '':>14}  {path:{width}}  {describe(node)}"
+    if shown and len(shown) < len(rows):
+        yield f"    and {len(rows) - len(shown)} more: see --task {task}"
+
+
+def _task_in(num_tasks: int, task: int) -> int:
+    if task >= num_tasks:
+        raise UsageError(f"--task {task} is out of range: the checkpoint has tasks 0 to {num_tasks - 1}")
+    return task
+
+
+@checkpoint.command()
+@click.argument("url")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("paths", nargs=-1)
+@_job
+@click.option("--task", default=0, show_default=True, type=click.IntRange(0), help="The task whose values to write.")
+def export(url: str, file: Path, paths: Sequence[str], job: str | None, task: int) -> None:
+    """Write values of the newest checkpoint to FILE, which ends in .npz or .safetensors.
+
+    Without PATHS it gets all arrays and numbers of the task. With one path that has others below it, their names lack
+    this path: "export URL model.safetensors model" writes the state_dict of a module.
+    """
+    with _errors():
+        write = writer_of(file)
+        found = load_checkpoint(url, job)
+        arrays = arrays_of(found[_task_in(len(found), task)], paths)
+        write(arrays)
+        click.echo(f"{file}: {len(arrays)} arrays from task {task} of {found!r}")
 
 
 _INCOMPLETE = "incomplete: it has no manifest"
@@ -129,7 +182,7 @@ def _stores(url: str, job: str | None) -> list[CheckpointStore]:
     if job is not None and not stores[0].names():
         raise CheckpointError(f"{url} has no checkpoints of job {job!r}: see taskgraph checkpoint list {url}")
     if not stores:
-        raise CheckpointError(f"{url} has no checkpoints: use the URL that was given to Job(checkpoint=...)")
+        raise CheckpointError(f"{url} has no checkpoints: use the URL that was given to checkpoint=")
     return stores
 
 

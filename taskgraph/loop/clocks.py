@@ -24,6 +24,16 @@ _YEAR_S = 365 * 24 * 3600
 _LEAST_UPTIME_S = time.monotonic() / 2
 """`time.monotonic` counts from the start of the machine. A duration that the program has measured is far less."""
 
+_CLOCKS = [(clock, clock()) for clock in (time.time, time.time_ns, time.monotonic, time.monotonic_ns)]
+"""Each clock, and what it showed when this module was imported."""
+
+
+def is_reading(value: object) -> bool:
+    """Return whether a value is a time that a clock has shown while this process ran."""
+    if isinstance(value, datetime) and _is_date(value):
+        value = value.timestamp()
+    return type(value) in (int, float) and any(first <= value <= clock() for clock, first in _CLOCKS)  # type: ignore[operator]
+
 
 def _is_date(value: Time) -> bool:
     """Return whether a value is within a year of now, as a `datetime`, or in seconds or nanoseconds since 1970."""

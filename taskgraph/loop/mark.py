@@ -22,7 +22,7 @@ class Mark(NamedTuple):
     loop
         The name of the loop.
     start
-        How the loop began (`taskgraph.loop.other_arguments`).
+        How the loop began (`taskgraph.loop.resume.Start`).
     around
         The variables of the plain loops around this one, if they are numbers or text, when it began.
     """

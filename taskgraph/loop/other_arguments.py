@@ -1,4 +1,4 @@
-"""Let a program continue from a checkpoint with other arguments, such as more steps.
+"""Let a program continue from a checkpoint of format 2 with other arguments, such as more steps.
 
 A checkpoint has the variables that were made with the old arguments. Those that the loop has not changed get the values
 that they have now. If the loop has changed one, the value in the checkpoint counts. But if it has begun in another form
@@ -9,14 +9,12 @@ such as a trainer to its settings, is no such case if the loop has only changed 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
 
 from taskgraph.config import Inputs
-from taskgraph.loop.clocks import Times, times_among
+from taskgraph.loop.resume import Start
 from taskgraph.loop.state.fingerprint import Prints
-from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.reach import Unkeepable
 from taskgraph.loop.state.snapshot import LoopState
 from taskgraph.program.inputs import differences
@@ -24,61 +22,23 @@ from taskgraph.program.inputs import differences
 log = logging.getLogger(__name__)
 
 
-class Start(NamedTuple):
-    """How a loop began.
-
-    Attributes
-    ----------
-    arguments
-        The arguments of the program, and the numbers at module level that its functions use.
-    variables
-        Checksums of each variable (`LoopState.checksums`).
-    objects
-        A checksum of each object that they lead to, by path, or nothing if there are many.
-    times
-        The values that may be times (`taskgraph.loop.clocks`).
-    """
-
-    arguments: Inputs
-    variables: Mapping[str, tuple[int, int]]
-    objects: Prints
-    times: Times = {}  # noqa: RUF012
-
-
-_MOST = 10_000
-"""Most objects whose checksums are saved."""
-
-
-def note_start(arguments: Inputs | None, state: LoopState) -> bytes:
-    """Return the pickled `Start` of a loop that is about to begin, or nothing without arguments."""
-    if arguments is None:
-        return b""
-    objects = state.prints()
-    constants = state.outside.constants
-    times = times_among(state.named_values())
-    return dumps(Start((*arguments, *constants), state.checksums(), objects if len(objects) <= _MOST else {}, times))
-
-
-def read_start(pickled: bytes) -> Start:
-    """Return what `note_start` has pickled."""
-    return Start(*loads(pickled)) if pickled else Start((), {}, {})
-
-
 @contextmanager
-def with_new_values(state: LoopState, before: bytes, now: bytes) -> Iterator[None]:
+def with_new_values(state: LoopState, old: Start, arguments: Inputs) -> Iterator[None]:
     """Restore a state within this context. Afterwards the variables fit the arguments that the program has now.
 
     Parameters
     ----------
-    before, now
-        How the loop began in the run that wrote the checkpoint, and in this one.
+    old
+        How the loop began in the run that wrote the checkpoint.
+    arguments
+        The `Start.arguments` of this run.
 
     Raises
     ------
     Unkeepable
         The loop has changed a variable that begins with another value now.
     """
-    old, new = read_start(before), read_start(now)
+    new = Start(arguments, state.checksums(), state.prints() if old.objects else {})
     differences_ = differences(old.arguments, new.arguments)
     differ = "; ".join(differences_[:3])
     if constants := [one for one in differences_ if one.startswith("global ")]:
@@ -115,7 +75,7 @@ def with_new_values(state: LoopState, before: bytes, now: bytes) -> Iterator[Non
             if not parts:
                 raise Unkeepable(name, f"changed by the loop, and begins otherwise with other arguments: {differ}")
             state.fill_parts(copy, parts)
-    state.assign(new_values)
+    state.assign_copies(new_values)
 
 
 def _parts_to_replace(name: str, old: Prints, new: Prints, restored: Prints) -> set[str] | None:

@@ -20,6 +20,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.interrupt import Interrupt
 from taskgraph.loop.pkl5 import adapt_pkl5
+from taskgraph.loop.provenance import Provenance
 from taskgraph.loop.requests import let_mpi4py_wait
 from taskgraph.loop.state.first_answers import FirstAnswers
 from taskgraph.loop.state.late_imports import LateImports
@@ -59,6 +60,8 @@ class Program:
         What tasks find in `sys.stdin`.
     interrupt
         Passes Ctrl-C on to the tasks.
+    provenance
+        The source and the inputs of the program. None: it writes no checkpoints.
     data_outside
         Checksums of the arrays at module level, at the start of the first loop.
     private
@@ -125,6 +128,7 @@ class Program:
         _adapt_mpi4py()
         self.standard_input = StandardInput()
         self.interrupt = Interrupt()
+        self.provenance: Provenance | None = None
         self.start_method = StartMethod()
         self.settings = LogHandlers(), TemporaryDirectories()
 
@@ -144,6 +148,21 @@ class Program:
                     "process: the loop must not change it",
                     one,
                 )
+
+    def list_changes(self, task: TaskId, changes: str) -> None:
+        """Say once which values of a task begin differently than in the run that wrote its checkpoint."""
+        if new := [line for line in changes.split("\n  ") if line and line not in self._warned_of]:
+            self._warned_of.update(new)
+            log.warning("the program has changed since its checkpoint. In task %d:\n  %s", task, "\n  ".join(new))
+
+    def warn_of_old_messages(self) -> None:
+        """Warn once that an edit cannot reach the values that tasks receive before their loop."""
+        if "old messages" not in self._warned_of:
+            self._warned_of.add("old messages")
+            log.warning(
+                "the program or its inputs have changed, but what the tasks receive before their loop stays as it was: "
+                "a task has returned, or a message has passed from there into the loop. Let each task read its inputs"
+            )
 
     def warn_of_times(self, paths: Iterable[str]) -> None:
         """Warn once of each variable that has a time from before a checkpoint."""
@@ -184,7 +203,7 @@ class Program:
 
         Those that only say how many steps a loop has may differ, and so may those that cannot be compared.
         """
-        found = [one for name, value in _comparable(self._named()) for one in describe({name: value})]
+        found = [one for name, value in _comparable(self.given) for one in describe({name: value})]
         return without_counts(tuple(found), self.function)
 
     @cached_property
@@ -192,9 +211,11 @@ class Program:
         """All arguments that can be compared, and the variables around the function."""
         cells = zip(self.function.__code__.co_freevars, self.function.__closure__ or (), strict=True)
         around = {name: cell.cell_contents for name, cell in cells if cell != types.CellType()}
-        return tuple(one for name, value in _comparable(around | self._named()) for one in describe(value, name))
+        return tuple(one for name, value in _comparable(around | self.given) for one in describe(value, name))
 
-    def _named(self) -> dict[str, Any]:
+    @property
+    def given(self) -> dict[str, Any]:
+        """The arguments, by name."""
         return dict(list(self._bound.arguments.items())[1:])
 
     def run(self, comm: object) -> object:

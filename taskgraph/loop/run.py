@@ -19,6 +19,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.job import Job
 from taskgraph.loop.interrupt import InterruptHandled
 from taskgraph.loop.program import Program
+from taskgraph.loop.provenance import Provenance
 from taskgraph.loop.state import figures, generators
 from taskgraph.loop.state.executors import leave_executors, watch_executors
 from taskgraph.loop.state.exit_handlers import ExitHandlers, replace_imported
@@ -47,12 +48,14 @@ class _LoopJob(Job):
         super().__init__(name, tasks, **options)
         self.made: dict[TaskId, LoopTask] = {}
         self.private: PrivateValues | None = None
+        self.provenance: Provenance | None = None
 
     def program(self) -> JobDefinition:
         """Return the configured job."""
         assert self.private is not None
         compare = partial(keep_differing, self.private)
-        return replace(super().program(), returns_result=True, compare=compare, locate=self._locate)
+        resumes = None if self.provenance is None else self.provenance.compare
+        return replace(super().program(), returns_result=True, compare=compare, resumes=resumes, locate=self._locate)
 
     def _locate(self, boundary: Epoch) -> str | None:
         """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
@@ -210,6 +213,8 @@ def _start(job: _LoopJob, program: Program) -> Any:
 
     job.set_task_builder(build)
     job.private = program.private
+    if job.config.checkpoint is not None:
+        job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     before, own_figures = generators.begin_job(), figures.take()
     watch_executors()
     exit_handlers = ExitHandlers(program.private, job.step_of)

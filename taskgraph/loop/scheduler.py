@@ -134,13 +134,15 @@ class Scheduler:
     ----------
     is_always_due
         Whether a boundary is due before every step.
+    directory
+        The working directory of the process.
     interrupt
         Whether the tasks handle Ctrl-C.
     """
 
     def __init__(self, messenger: TaskMessenger) -> None:
         self._messenger = messenger
-        self._directory = working_directory()
+        self.directory = working_directory()
         self._tasks: dict[int, Runnable] = {}
         self._epoch = -1
         self._polling: set[int] = set()
@@ -267,9 +269,9 @@ class Scheduler:
             self.interrupt.uncaught = self.interrupt.uncaught or error  # the other tasks may still handle it
         finally:
             directory = working_directory()
-            task.directory = None if directory == self._directory else directory
+            task.directory = None if directory == self.directory else directory
             if task.directory is not None:
-                os.chdir(self._directory)
+                os.chdir(self.directory)
             task.streams, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), of_process
         self._messenger.runs(None)
 

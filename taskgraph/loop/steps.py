@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Protocol
 
 from taskgraph import trace
@@ -12,11 +12,13 @@ from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.steps import Count, StepIterator
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
-from taskgraph.loop.clocks import stale
+from taskgraph.loop.clocks import Time, stale
 from taskgraph.loop.mark import Mark
-from taskgraph.loop.other_arguments import note_start, read_start, with_new_values
+from taskgraph.loop.other_arguments import with_new_values
 from taskgraph.loop.program import Program
+from taskgraph.loop.provenance import Edit
 from taskgraph.loop.ranks import look_for_ranks
+from taskgraph.loop.resume import Merge, Start
 from taskgraph.loop.state import generators
 from taskgraph.loop.state.executors import wait_for_calls
 from taskgraph.loop.state.first_answers import has_repeated_time
@@ -30,6 +32,7 @@ from taskgraph.loop.state.liveness import (
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.reach import SharedByTasks, Unkeepable
 from taskgraph.loop.state.snapshot import LoopState
+from taskgraph.program.inputs import differences
 
 
 class Looping(Protocol):
@@ -88,8 +91,8 @@ class Steps(StepIterator):
     ----------
     first
         The number of the first step.
-    start
-        How the loop began (`taskgraph.loop.other_arguments`).
+    start, paths
+        How the loop began (`taskgraph.loop.resume.Start`), and a checksum of its paths.
     around
         The variables of the plain loops around this one, if they are numbers or text, when it began.
     may_be_left
@@ -108,7 +111,8 @@ class Steps(StepIterator):
         self._state: LoopState | None = None
         self._is_over = False
         self._was_kept = False
-        self.start = b""
+        self._is_outermost = task.innermost is None
+        self.start, self.paths = b"", 0
         self.around: dict[str, object] = {}
         self.may_be_left = False
 
@@ -155,7 +159,9 @@ class Steps(StepIterator):
             look_for_ranks(outside.functions, outside.assigned, self._program.private)
             # What cannot be kept is refused before the first step.
             state = self._state.take(is_alone=self._task.is_alone)
-            self.start = note_start(self._task.arguments, self._state)
+            if self._task.arguments is not None:
+                start = Start.of(self._task.arguments, self._state)
+                self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
         self._program.warn_of_unseen(self._state.outside.unseen())
         self.may_be_left = may_be_left_otherwise(self._frame.f_code, self._at) or any(
             may_catch(caller.f_code, caller.f_lasti) for caller in self._state.callers
@@ -177,7 +183,7 @@ class Steps(StepIterator):
     def _end(self) -> None:
         self._leave()
         try:
-            state: Packed | UsageError = self.take().frozen()
+            state: Packed | UsageError = self.take(is_readable=self._is_outermost).frozen()
         except UsageError as error:  # it counts only if there is another loop
             state = error
         self._task.end_loop(self, state)
@@ -206,11 +212,12 @@ class Steps(StepIterator):
             return self._refusal(error)
         return None
 
-    def take(self) -> Packed:
-        """Return the state as it is now. Its arrays are those of the program."""
+    def take(self, *, is_readable: bool = False) -> Packed:
+        """Return the state as it is now. Its arrays are those of the program. A checkpoint needs a readable one."""
         assert self._state is not None
         with self._refusals():
-            return self._state.take(is_alone=self._task.is_alone)
+            is_readable = is_readable and self._task.arguments is not None
+            return self._state.take(is_alone=self._task.is_alone, is_readable=is_readable)
 
     def take_at_boundary(self) -> Packed | UsageError:
         """Return the state as it is now, or why it cannot be kept. At the first boundary of the loop, raise the reason.
@@ -218,7 +225,7 @@ class Steps(StepIterator):
         A program should not end after hours because of an object that it has just made.
         """
         try:
-            state = self.take()
+            state = self.take(is_readable=True)
         except UsageError as error:
             is_outside = isinstance(error.__context__, SharedByTasks)
             if not self._was_kept or (is_outside and not self._task.is_alone):
@@ -240,7 +247,7 @@ class Steps(StepIterator):
         assert self._state is not None
         self._state.is_within_step = True
         try:
-            return self.take()
+            return self.take(is_readable=True)
         finally:
             self._state.is_within_step = False
 
@@ -264,10 +271,16 @@ class Steps(StepIterator):
             None if is_over else self.count.step, self.count.steps, state, random, self.name, self.start, self.around
         )
 
-    def put_back(self, mark: Mark, *, from_file: bool) -> None:
-        """Restore a state (`LoopState.put_back`). In a checkpoint, an earlier run may have had other arguments."""
+    def put_back(self, mark: Mark, edit: Edit | None) -> str:
+        """Restore a state, and return what the user has to know of its values.
+
+        Parameters
+        ----------
+        edit
+            How this run differs from the one that wrote the state to a checkpoint. None: it comes from no checkpoint.
+        """
         assert self._state is not None
-        if self.around != mark.around and not from_file:
+        if self.around != mark.around and edit is None:
             then, now = ([f"{name} = {one!r}" for name, one in way.items()] for way in (mark.around, self.around))
             raise UsageError(
                 f"the program comes to {self.name} with {', '.join(now)}, and the first time with {', '.join(then)}: "
@@ -275,12 +288,31 @@ class Steps(StepIterator):
                 "a database or a large file. Use comm.steps for the loop around this one"
             )
         self._was_kept = True
-        fresh = self._state.named_values() if from_file else {}
-        with self._refusals(), with_new_values(self._state, mark.start, self.start) if from_file else nullcontext():
-            self._state.put_back(mark.state, needs_all=from_file and mark.step is not None)
-        if from_file:
-            first, restored = read_start(mark.start).times, self._state.named_values()
-            self._program.warn_of_times(stale(first, fresh, restored, is_repeated=has_repeated_time()))
+        with self._refusals():
+            if edit is None:
+                self._state.put_back(mark.state, needs_all=False)
+                return ""
+            old, fresh = Start.decode(mark.start), _values_of(self._state)
+            fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
+            report = self._resume(self._state, mark, old, edit)
+        self._program.warn_of_times(stale(old.times, fresh, _values_of(self._state), is_repeated=has_repeated_time()))
+        return report
+
+    def _resume(self, state: LoopState, mark: Mark, old: Start, edit: Edit) -> str:
+        arguments = Start.decode(self.start).arguments
+        if old.values is None:
+            with with_new_values(state, old, arguments):
+                state.put_back(mark.state, needs_all=mark.step is not None)
+            return ""
+        then, now = mark.steps, self.count.steps
+        more_steps = None if then is None or now is None else (then, now)
+        is_edited = edit.is_edited or differences(old.arguments, arguments)
+        if not is_edited or not (merge := Merge(state, old.values, more_steps)):
+            state.put_back(mark.state, needs_all=mark.step is not None)
+            return ""
+        if edit.inputs:
+            merge.refuse_other_case(edit.inputs)
+        return merge.restore(mark.state, may_rename=edit.is_forced)
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:
@@ -292,3 +324,8 @@ class Steps(StepIterator):
 
     def _refusal(self, error: Unkeepable) -> UsageError:
         return UsageError(f"the loop over comm.steps in line {self._line}: {error}")
+
+
+def _values_of(state: LoopState) -> dict[str, object]:
+    """Return the numbers and the times of a state, by path."""
+    return {path: one.slot.value for path, one in state.entries().items() if isinstance(one.slot.value, Time)}

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import dropwhile
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
@@ -38,15 +38,17 @@ from taskgraph.loop.mark import Mark
 from taskgraph.loop.methods import StepRange
 from taskgraph.loop.missing import hint
 from taskgraph.loop.program import Program
-from taskgraph.loop.scheduler import Scheduler
+from taskgraph.loop.provenance import Edit
+from taskgraph.loop.scheduler import Scheduler, working_directory
 from taskgraph.loop.state import figures, generators, settings
 from taskgraph.loop.state.executors import wait_for_calls
-from taskgraph.loop.state.first_answers import Answers, FirstAnswers, answer_thread, known_to
+from taskgraph.loop.state.first_answers import CONTENT, FirstAnswers, answer_thread, known_to
 from taskgraph.loop.state.packed import Large, Packed, Places
-from taskgraph.loop.state.pickling import dumps, loads, pack, unpack
+from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.side_effects import keep_files, release_files
 from taskgraph.loop.state.undone_files import allow_files, explain, hide_files, refuse_files
 from taskgraph.loop.steps import Steps
+from taskgraph.loop.task_state import TaskState, from_snapshot, to_snapshot
 from taskgraph.loop.trail import MOST_BYTES, Trail
 from taskgraph.loop.transcript import Transcript
 from taskgraph.loop.turns import Dropped, TurnThread
@@ -66,68 +68,6 @@ MOST_POSITIONS = 1000
 """A task knows its steps at so many boundaries. The job goes on while a checkpoint is written."""
 
 log = logging.getLogger(__name__)
-
-
-class TaskState(NamedTuple):
-    """The snapshot of a task.
-
-    Attributes
-    ----------
-    first_random
-        The states of the generators of random numbers that the function starts with.
-    has_returned, result
-        Whether the function has returned, and its result.
-    mailbox
-        What the mailbox contained: values that no receive has asked for, and open receives.
-    received, marks
-        The `Trail` to the current loop.
-    next_step
-        The next step of the current loop.
-    position
-        The next step, the number of steps, and the name of the loop, for people.
-    logs
-        The files that the program writes by ``comm.open``, each with its size at the boundary.
-    directory
-        The working directory of the task, if the program has changed it.
-    steps
-        Number of steps that the task has begun (`Mailbox.steps`), and how many of them before its loop.
-    earlier_steps
-        Number of steps of the loops that have ended, without loops within others.
-    modules
-        The modules of the program that its function was the first to import.
-    imported
-        Those of `modules` that this task has imported. None: the checkpoint that the job comes from does not say.
-    libraries
-        The libraries with variables of the task that were loaded since the job began.
-    answers
-        What the function has found in files outside of its loops (`FirstAnswers`).
-    loggers
-        The names of the loggers that exist since the job began.
-    time
-        When all tasks had stopped for the boundary, in nanoseconds.
-    is_from_file
-        Whether an earlier run has written the state, and the function has not started again since.
-    """
-
-    first_random: generators.States
-    has_returned: bool = False
-    result: object = None
-    mailbox: Any = None
-    received: tuple[bytes, ...] = ()
-    marks: tuple[Mark, ...] = ()
-    next_step: Mark | None = None
-    position: tuple[int, int | None, str] = (0, 0, "")
-    logs: tuple[tuple[str, int], ...] = ()
-    directory: str | None = None
-    steps: tuple[int, int] = (0, 0)
-    earlier_steps: int = 0
-    modules: tuple[str, ...] = ()
-    answers: Answers = {}  # noqa: RUF012
-    loggers: tuple[str, ...] = ()
-    time: int = 0
-    is_from_file: bool = False
-    libraries: tuple[str, ...] = ()
-    imported: tuple[str, ...] | None = None
 
 
 class LoopTask(Task):
@@ -168,6 +108,7 @@ class LoopTask(Task):
         self._lists_state = bool(config.list_state) and task_id == 0
         self._has_warned = self._has_warned_of_state = False
         self._may_have_changed = False
+        self._edit = Edit()
         self._then = TaskState(generators.first(config.seed, task_id))
         if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
@@ -197,11 +138,16 @@ class LoopTask(Task):
         self._first_step, self._earlier_steps = 0, then.earlier_steps
         self.waits_for_boundary = False
         self.mailbox = Mailbox(self.id, self)
-        if then.mailbox is not None:
-            self.mailbox.state = then.mailbox
+        self._starts_live = self._may_have_changed and self._edit.starts_live and then.next_step is not None
+        if then.mailbox is not None and not self._starts_live:
+            self.mailbox.restore(then.mailbox, then.balance)
+        self._origin = dict(then.origin)
+        self._at_end = then.at_end
         self.mailbox.steps, self._steps_before_loop = then.steps
-        self._trail = Trail(then.received, then.marks)
+        self._trail = Trail(() if self._starts_live else then.received, then.marks)
         self._answers = FirstAnswers(then.answers or known_to(self.id, self._program.answers))
+        for path in self._edit.files if self._may_have_changed else ():
+            self._answers.forget(CONTENT + path)
         self._refusal: UsageError | None = None
         self._failure: UsageError | None = None
         self._taken: Packed | None = None
@@ -354,7 +300,7 @@ class LoopTask(Task):
 
     def _save(self) -> list[Large]:
         if not self.thread.ident and not self.thread.is_done:  # the function has not started again yet
-            return self._places.parts(pack(self._then._replace(is_from_file=self._may_have_changed)))
+            return to_snapshot(self._then._replace(is_from_file=self._may_have_changed, edit=self._edit), self._places)
         self._note_position(self._epoch + 1)
         if self.thread.is_done:
             self._trail = Trail((), ())  # nobody needs to find the way again
@@ -364,13 +310,24 @@ class LoopTask(Task):
             next_step = steps.mark(self._taken, self.random)
             if self._trail.is_recorded:
                 self._trail.set_mark(next_step.frozen())
-        now = TaskState(
-            first_random=self._then.first_random,
+        now = self._state(next_step, self._trail.marks)._replace(
             has_returned=self.thread.is_done,
             result=self.result if self._keeps_result else None,
+            at_end=self._at_end if self.thread.is_done else None,
+        )
+        if self.waits_for_boundary and not (self._transcript is not None and self._transcript.has_more):
+            self._begin_transcript(now.time)
+        return to_snapshot(now, self._places)
+
+    def _state(self, next_step: Mark | None, marks: Sequence[Mark]) -> TaskState:
+        """Return the state of the task in its loop."""
+        provenance = self._program.provenance
+        return TaskState(
+            first_random=self._then.first_random,
             mailbox=self.mailbox.state,
+            balance=self.mailbox.balance,
             received=tuple(self._trail.received),
-            marks=tuple(self._trail.marks),
+            marks=tuple(marks),
             next_step=next_step,
             position=(self.count.step, self.count.steps, self.count.label),
             logs=tuple(self._logs.sizes.items()),
@@ -384,10 +341,23 @@ class LoopTask(Task):
             answers=self._answers.to_save(),
             loggers=tuple(self._program.process_wide.new_loggers),
             time=time.time_ns(),
+            origin=self._origin | ({} if provenance is None else {"written": provenance.written()}),
         )
-        if self.waits_for_boundary and not (self._transcript is not None and self._transcript.has_more):
-            self._begin_transcript(now.time)
-        return self._places.parts(pack(now))
+
+    def _note_end(self, mark: Mark) -> None:
+        """Keep the state at the end of a loop, as if more steps came. A later run may give it more."""
+        _, _, numbered, communicators = self.mailbox.state
+        self._register_logs()
+        in_flight = self.mailbox.in_flight if self.count.step == self.count.steps else None
+        state = self._state(mark._replace(step=self.count.step), self._trail.marks[:-1])
+        self._at_end = state._replace(
+            mailbox=([], [], numbered, communicators),
+            balance=in_flight or 0,
+            steps=(self.mailbox.steps + 1, self._steps_before_loop),
+            answers={question: list(answers) for question, answers in state.answers.items()},
+            directory=None if working_directory() == self._scheduler.directory else working_directory(),
+            origin={**state.origin, "in_flight_at_end": in_flight},
+        )
 
     def _load(self, parts: Sequence[bytearray], from_file: bool) -> None:
         self._program.restarted = self._program.restarted or time.time_ns()
@@ -395,7 +365,12 @@ class LoopTask(Task):
             self._program.lost = self._program.lost or steps.change_outside()
         if self._program.lost is not None:
             raise UsageError(f"a task cannot run again in this process after a failure: {self._program.lost}")
-        self._then = unpack(parts)
+        self._then = from_snapshot(parts)
+        self._edit = self._then.edit or Edit()
+        if from_file and self._program.provenance is not None:
+            self._edit = self._program.provenance.edit_of(self.id, self._then.time)
+        if from_file and self._edit.is_extended and self._then.at_end is not None:
+            self._then = self._then.at_end
         self._may_have_changed = from_file or self._then.is_from_file
         self.take_variables()  # its loggers are among them
         self._end_transcript()
@@ -591,12 +566,12 @@ class LoopTask(Task):
         """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
         self.thread.check()
         self._transcribe(Transcript.send, value)
-        return not self._replays
+        return not self._replays or self._starts_live
 
     def once(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that receives values. After a restart, return what it returned the first time."""
         self.thread.check()
-        if self._replays:
+        if self._replays and not self._starts_live:
             if not self._again:
                 raise UsageError(_OTHERWISE.format(self.id, "more"))
             return loads(self._again.popleft())  # type: ignore[no-any-return]
@@ -644,6 +619,9 @@ class LoopTask(Task):
         place, self._begun = self._begun, self._begun + 1
         if place == 0:
             self._look_at_data_outside(steps.data_outside)
+            self._end_start(steps)
+        if self._trail.steps is None:
+            self._at_end = None
         if self._replays and place < len(self._trail.marks):
             mark = self._trail.marks[place]
             self._put_back(steps, mark)
@@ -683,6 +661,24 @@ class LoopTask(Task):
         self._adapt()
         return mark.step
 
+    def _end_start(self, steps: Steps) -> None:
+        """Note where the first loop comes from. If the task has communicated anew, go on with what it had received."""
+        provenance, then = self._program.provenance, self._then
+        if provenance is None or (self._replays and not self._may_have_changed):
+            return
+        is_replayed = self._replays and not self._starts_live
+        in_flight = then.origin.get("in_flight_at_start") if is_replayed else self.mailbox.in_flight
+        received = len(self._trail.received) - (len(self._again) if is_replayed else 0)
+        self._origin = provenance.describe(self._answers.files)
+        self._origin |= {"paths": steps.paths, "in_flight_at_start": in_flight, "received": received}
+        if is_replayed and received and self._edit.is_edited:
+            self._program.warn_of_old_messages()
+        if self._starts_live:
+            self._starts_live = False
+            self._again = deque(then.received[then.origin["received"] :])
+            self._trail.received += self._again
+            self.mailbox.restore(then.mailbox, then.balance)
+
     def _look_at_data_outside(self, data: Mapping[str, int]) -> None:
         """Raise `UsageError` if arrays at module level are not the same at each start of the first loop.
 
@@ -718,9 +714,11 @@ class LoopTask(Task):
         else:
             steps.count.steps = mark.steps
         try:
-            steps.put_back(mark, from_file=self._may_have_changed)
+            changes = steps.put_back(mark, self._edit if self._may_have_changed else None)
         except UsageError as error:
             raise UsageError(f"{error}{_CHANGED if self._may_have_changed else ''}") from None
+        if self.id in self._edit.listing:
+            self._program.list_changes(self.id, changes)
         generators.put_back(mark.random)
 
     def at_step(self) -> None:
@@ -754,7 +752,10 @@ class LoopTask(Task):
             return
         if isinstance(state, UsageError):
             self._refusal, state = state, Packed()
-        self._trail.end(steps.mark(state, generators.take(), is_over=True))
+        mark = steps.mark(state, generators.take(), is_over=True)
+        self._trail.end(mark)
+        if state.table:
+            self._note_end(mark)
         self._adapt()
         if not self._has_warned and len(self._trail.marks) > 3 and self._trail.size > MOST_KEPT:
             self._has_warned = True

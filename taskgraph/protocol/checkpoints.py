@@ -3,7 +3,7 @@
 1. A checkpoint without a valid manifest does not exist. The manifest is written last.
 2. Only the last run that started from scratch and the runs that continued it count. Of these, the last one comes first.
    Runs are ordered by numbers that they take in the store, never by a clock.
-3. A finished job is continued only if it now has more epochs.
+3. A finished job is continued only if it now has more epochs, or if it is a loop and ``resume="require"``.
 4. Checkpoints of an abandoned history do not count (`taskgraph.protocol.history`).
 5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
    newest, and never while another run that wrote it may be alive.
@@ -30,7 +30,7 @@ from taskgraph.ids import Epoch, Generation
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
 
-_FORMAT = 2
+_FORMAT = 3
 REVISION = 1
 _HEX = 32
 _LINE = _HEX + 2
@@ -167,7 +167,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
     if fields["format"] == 1:
         started = (float(fields["started"]), int(fields["attempt"]))
         fields = {"number": 0, "inputs": (), "epochs": None, "final": False, "base": None, **fields}
-    elif fields["format"] != _FORMAT:
+    elif fields["format"] not in (2, _FORMAT):
         raise CheckpointTooNew(f"it has format {fields['format']!r}, and this version reads formats 1 to {_FORMAT}")
     name, sizes = Name.read(fields["name"]), tuple(map(int, fields["sizes"]))
     if not _RUN.fullmatch(fields["origin"]):
@@ -336,7 +336,7 @@ def interval_s(cost_s: float, mtbf_s: float) -> float:
     return max(math.sqrt(2 * cost_s * mtbf_s) * (1 + math.sqrt(share) / 3 + share / 9) - cost_s, cost_s)
 
 
-def few(numbers: Collection[int]) -> str:
+def few(numbers: Collection[int] | Collection[str]) -> str:
     """Return the first five numbers as text, and how many more there are."""
     shown = ", ".join(map(str, sorted(numbers)[:5]))
     return f"{shown} and {len(numbers) - 5} more" if len(numbers) > 5 else shown

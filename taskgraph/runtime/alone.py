@@ -16,7 +16,7 @@ from taskgraph.runtime.checkpoints.single_process import SingleProcessCheckpoint
 from taskgraph.runtime.probes.injection import refuse_in_one_process
 from taskgraph.runtime.rank.error_ending import ending_of_error
 from taskgraph.runtime.rank.observer import Observer
-from taskgraph.runtime.start.resume_point import find_resume_point_alone
+from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point_alone
 from taskgraph.runtime.start.site import HERE
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.snapshot_interface import NoSnapshots
@@ -78,8 +78,9 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
 def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbeat: HeartbeatWriter | None) -> int:
     config = definition.config
     resume_point = find_resume_point_alone(config, layout, heartbeat)
-    if resume_point.decision.checkpoint is not None:
-        observer.resumes(resume_point.decision.checkpoint, resume_point.where(config.checkpoint))
+    if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
+        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(lambda own: [own])
+        observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)

@@ -135,7 +135,7 @@ with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualn
         (stops_at_10, 50, sum(range(50))),
         (stops_at_10, 1, r"has 1 steps, and was at step \d+ in the checkpoint, with 30"),
         (with_another_loop, 30, "the program is at loop 1 of 2 in .*, and the checkpoint at loop 1 of 1"),
-        (with_another_variable, 30, "total is .* if the program has changed .* start it afresh with resume='never'"),
+        (with_another_variable, 30, "x is .* gone .* while total would begin .* afresh with resume='never'"),
     ],
 )
 def test_a_changed_program_goes_on_from_a_checkpoint_or_is_refused(tmp_path, program, number, found):
@@ -207,7 +207,7 @@ def with_object(comm, folder, n, options):
     for step in comm.steps(n):
         schedule.step()
         interrupt(folder, step)
-    return schedule.at
+    return schedule.at, schedule.last
 
 
 class Trainer:
@@ -243,10 +243,10 @@ def with_shared_settings(comm, folder, n, options):
     ("program", "inputs", "factor", "found"),
     [
         (with_shared_settings, {}, 3, ([(3.0, 3), (0, 0)], 30)),
-        (with_object, {}, 2, "schedule is changed by the loop, and begins otherwise .* n is 30 and was 20"),
+        (with_object, {}, 2, (30, 30)),
         (with_schedule, {}, 3, (90, 30, 3)),
         (with_trainer, {}, 3, (30, 30, 3)),
-        (with_losses, {}, 2, "losses is changed by the loop, and begins otherwise .* n is 30 and was 20"),
+        (with_losses, {}, 2, r"losses is changed by the loop, and began as float64 \(20,\), but now as"),
         (counts, None, 2, 60),
         (counts_by_options, None, 3, 90),
         (

@@ -21,7 +21,7 @@ from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, la
 from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.generators import is_of_process
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import BASE, OBJECT, OPAQUE, REDUCED
+from taskgraph.loop.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED
 from taskgraph.loop.state.reach import Walk
 from taskgraph.loop.state.reach_outside import reach_outside
 from taskgraph.loop.state.tables import checksum_of_table, is_of_pandas
@@ -72,6 +72,15 @@ def fingerprint(
         if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
             found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
     return found
+
+
+def checksum_of_content(value: Any, kind: Kind) -> int:
+    """Return a checksum of all that an object contains itself, without the objects that it refers to."""
+    if isinstance(value, np.ndarray):
+        return _checksum_of_array(value, False)
+    if kind.has_hidden_state:
+        return 0 if is_of_process(value) else checksum(kind.content(value))
+    return checksum(kind.content(value)) if kind is MEMORY else _checksum_of(value, kind, False)
 
 
 class _WalkWithoutCaches(Walk):

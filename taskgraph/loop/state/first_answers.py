@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import io
+import linecache
 import os
 import shutil
 import stat
@@ -16,6 +17,7 @@ import sys
 import tempfile
 import threading
 import time
+import types
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from datetime import date, datetime
@@ -40,6 +42,9 @@ MOST_BYTES = 4 << 20
 
 MOST_ANSWERS = 1000
 """After so many answers to one question, such as the time in a line that waits, others are not remembered."""
+
+CONTENT = "content of "
+"""Begins the question for what a file contains."""
 
 _STAT, _LSTAT, _LISTDIR, _SCANDIR, _MKDIR = os.stat, os.lstat, os.listdir, os.scandir, os.mkdir
 _NAMES = tempfile._get_candidate_names  # type: ignore[attr-defined]
@@ -77,6 +82,16 @@ class FirstAnswers:
         self._to_save: Answers | None = None
         contents = (one for answers in known.values() for one in answers if isinstance(one, Content))
         self._num_bytes = sum(len(one.data or b"") for one in contents)
+
+    def rename(self, former: str, question: str) -> None:
+        """Let the answers to a question count for another one, which has none."""
+        if former in self._answers and question not in self._answers:
+            self._answers[question] = self._answers.pop(former)
+
+    @property
+    def files(self) -> list[str]:
+        """The files that the function has read."""
+        return [question.removeprefix(CONTENT) for question in self._answers if question.startswith(CONTENT)]
 
     def once(self, question: str, find: Callable[[], T]) -> T:
         """Return the same answer as the first time, or find one."""
@@ -158,13 +173,23 @@ def stop_answering() -> None:
                 assign_attribute(owner, name, function)
 
 
-def _asked() -> tuple[FirstAnswers, str] | None:
-    """Return the answers for the program if it is the one that asks, and the place in its code."""
+def _asked() -> tuple[FirstAnswers, types.FrameType] | None:
+    """Return the answers for the program if it is the one that asks, and its frame."""
     answers = _of_threads.get(threading.get_ident())
     if answers is None or not answers.is_asked:
         return None
     frame = frame_of_program()
-    return None if frame is None else (answers, f"{frame.f_code.co_name}:{frame.f_lineno}")
+    return None if frame is None else (answers, frame)
+
+
+def _question(what: str, answers: FirstAnswers, frame: types.FrameType) -> str:
+    """Return the question of a line. It goes by the text of the line, because an edit above changes its number."""
+    code = frame.f_code
+    with own_work():
+        line = linecache.getline(code.co_filename, frame.f_lineno).strip()
+    question = f"{what} in {code.co_name}:{line or frame.f_lineno}"
+    answers.rename(f"{what} in {code.co_name}:{frame.f_lineno}", question)  # as format 2 has it
+    return question
 
 
 def has_repeated_time() -> bool:
@@ -207,7 +232,7 @@ def earlier_content(path: Any) -> bytes | None:
     if answers is None or not answers.is_asked or not isinstance(path, str | bytes | os.PathLike):
         return None
     place = place_of(path)
-    content = answers.first(f"content of {place}")
+    content = answers.first(CONTENT + place)
     if content is None or (_exists(place) and _STAT(place).st_mtime_ns == content.time):
         return None
     # It may only have been copied or touched. After a failure, a look into a file that undone steps wrote is refused.
@@ -254,7 +279,7 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
         _refuse_missing(answers, path)
         place = place_of(path)
         if answers.has_room and _exists(place):
-            answers.once(f"content of {place}", lambda: _content_of(place))
+            answers.once(CONTENT + place, lambda: _content_of(place))
     elif event == "open" and (other or directories[0] & os.O_CREAT):
         _note_made(answers, path)
     elif event != "open":
@@ -384,8 +409,8 @@ def _candidate_names() -> Iterator[str]:
     asked = _asked()
     if asked is None:
         return names
-    answers, place = asked
-    return iter(lambda: answers.once(f"temporary name in {place}", lambda: next(names)), None)
+    answers, question = asked[0], _question("temporary name", *asked)
+    return iter(lambda: answers.once(question, lambda: next(names)), None)
 
 
 def as_the_first_time(what: str, function: Callable[..., T]) -> Callable[..., T]:
@@ -394,7 +419,7 @@ def as_the_first_time(what: str, function: Callable[..., T]) -> Callable[..., T]
     def returns(*arguments: Any, **keywords: Any) -> T:
         if (asked := _asked()) is None:
             return function(*arguments, **keywords)
-        return copy(asked[0].once(f"{what} in {asked[1]}", lambda: function(*arguments, **keywords)))
+        return copy(asked[0].once(_question(what, *asked), lambda: function(*arguments, **keywords)))
 
     return returns
 

@@ -3,9 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
+
+from numpy.typing import NDArray
 
 Parts = Iterable[tuple[str, object]]
+
+
+class Memory(NamedTuple):
+    """The numbers in an object, for those who read a checkpoint.
+
+    Attributes
+    ----------
+    array
+        The numbers. It is no copy.
+    type, element
+        As in the table of a checkpoint (`taskgraph.backends.checkpoint_values`).
+    whole
+        All memory of which they are a part, if a snapshot may contain a copy of that.
+    """
+
+    array: NDArray[Any]
+    type: str = "array"
+    element: str = ""
+    whole: NDArray[Any] | None = None
 
 
 class Kind:
@@ -44,6 +65,10 @@ class Kind:
 
     def fill(self, value: Any, content: Any) -> None:
         """Restore a saved state in place."""
+
+    def memory(self, value: Any) -> Memory | None:
+        """Return the numbers of an object that is an array of some sort, or None."""
+        return None
 
     def check(self, path: str, value: Any) -> None:
         """Raise `Unkeepable` if the content of an object outside of the function means nothing in another process."""

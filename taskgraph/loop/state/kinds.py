@@ -63,11 +63,11 @@ from taskgraph.loop.state.files import (
 )
 from taskgraph.loop.state.generators import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.loop.state.iterators import ITERATOR
-from taskgraph.loop.state.kind import Kind, Parts
+from taskgraph.loop.state.kind import Kind, Memory, Parts
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 from taskgraph.loop.state.suspended import SUSPENDED
-from taskgraph.loop.state.tables import checksum_of_table, is_of_pandas
-from taskgraph.loop.state.tensors import TENSOR
+from taskgraph.loop.state.tables import checksum_of_table, columns_of, is_of_pandas
+from taskgraph.loop.state.tensors import TENSOR, state_dict_of
 from taskgraph.loop.state.views import base_of
 
 IDENTITIES = (
@@ -132,6 +132,9 @@ class _Array(Kind):
         np.asarray(value)[...] = data
         if was_locked:
             value.flags.writeable = False
+
+    def memory(self, value: Any) -> Memory | None:
+        return None if value.dtype.hasobject else Memory(np.asarray(value), whole=base_of(value))
 
 
 class _Sequence(Kind):
@@ -703,6 +706,11 @@ def _kind_of_type(cls: type) -> Kind | None:
     own = any(hasattr(cls, name) for name in ("__setstate__", "__next__"))
     is_ordinary = not own and getattr(cls, "__reduce__") is getattr(object, "__reduce__")  # noqa: B009
     return OBJECT if is_ordinary and (cls.__dictoffset__ or slots_of(cls)) else None
+
+
+def named_state(value: object) -> Mapping[str, object] | None:
+    """Return what readers of a checkpoint get of an object in place of its attributes, or None."""
+    return columns_of(value) or state_dict_of(value)
 
 
 def is_data(value: object) -> bool:

@@ -54,6 +54,8 @@ class Outside:
         The code of the functions that the program uses, each with the attributes of its module.
     assigned
         The names of the global variables that these functions assign.
+    variables
+        The variables that the program uses.
     constants
         The path of each global number that these functions use, and the number as text. Times do not count.
     cached
@@ -84,6 +86,7 @@ class Outside:
             used.add_code(one.f_code, one.f_globals)
         self._reached = reach_all(used, modules, lambda roots: reach_outside(roots, leave_out, modules))
         self.objects = self._reached.objects | _CONSTANTS | STANDARD_STREAMS | of_process()
+        self.variables = used.shared
         self.constants = tuple((path, repr(one)) for path, one in used.values().items() if _is_constant(one))
         self.functions, self.assigned = used.functions, used.assigned()
         self.cached = cached_functions(used.values(), used.classes)

@@ -28,10 +28,13 @@ class Packed(NamedTuple):
         The pickle. It refers to large values by their index.
     large
         These values. They are not copied: the arrays are those of the program.
+    table
+        What other programs can read of the value (`taskgraph.loop.state.table`), or nothing.
     """
 
     pickled: bytes = b""
     large: tuple[Large, ...] = ()
+    table: bytes = b""
 
     @property
     def nbytes(self) -> int:
@@ -40,9 +43,8 @@ class Packed(NamedTuple):
 
     def frozen(self) -> Packed:
         """Return a copy that stays the same when the program changes its arrays."""
-        return Packed(
-            self.pickled, tuple(one.copy(order="K") if isinstance(one, np.ndarray) else one for one in self.large)
-        )
+        copies = tuple(one.copy(order="K") if isinstance(one, np.ndarray) else one for one in self.large)
+        return self._replace(large=copies)
 
 
 def is_large(value: object) -> bool:

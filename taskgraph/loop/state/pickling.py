@@ -447,6 +447,8 @@ class StateUnpickler(pickle.Unpickler):
         The task that `comm` belongs to.
     copies
         False: the large values are arrays, and views of them that are read-only take the place of copies.
+    find
+        Returns the object for a path that is not known. None: such a path is an error.
 
     Attributes
     ----------
@@ -456,16 +458,19 @@ class StateUnpickler(pickle.Unpickler):
 
     def __init__(
         self,
-        state: tuple[bytes, Sequence[Any]],
+        state: Packed | tuple[bytes, Sequence[Any]],
         known: Mapping[str, object] | None = None,
         task: object = None,
         *,
         copies: bool = True,
+        find: Callable[[str], object] | None = None,
     ) -> None:
-        pickled, self._large = state
+        pickled = state[0]
+        self._large: Sequence[Any] = state[1]
         self._stream, self._size = io.BytesIO(pickled), len(pickled)
         super().__init__(self._stream)
         self._known, self._task, self._copies = known or {}, task, copies
+        self._find = find
         self._made: dict[int, object] = {}
         self.iterators: list[tuple[Any, int]] = []
 
@@ -485,9 +490,11 @@ class StateUnpickler(pickle.Unpickler):
             case ("task",):
                 return self._task
             case ("at", path):
-                if path not in self._known:
+                if path in self._known:
+                    return self._known[path]
+                if self._find is None:
                     raise Unkeepable(path, "in the saved state, but not in the program")
-                return self._known[path]
+                return self._find(path)
             case ("text", path, encoded):  # a program may compare it with the constant by `is`
                 text, constant = encoded.decode(errors="surrogatepass"), self._known.get(path)
                 return constant if constant == text else text

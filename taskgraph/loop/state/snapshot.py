@@ -16,9 +16,9 @@ import pickle
 import sys
 import types
 import weakref
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -32,11 +32,12 @@ from taskgraph.loop.state.cached_results import (
     results_for,
     uses_variables_around,
 )
+from taskgraph.loop.state.entries import Entry, Slot, assign, delete, entries_of
 from taskgraph.loop.state.executors import wait_for_calls
 from taskgraph.loop.state.fingerprint import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.form import form_of
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import BASE, DICT, HASHED, LOCK, OBJECT
+from taskgraph.loop.state.kinds import BASE, HASHED, LOCK, OBJECT
 from taskgraph.loop.state.listing import listing
 from taskgraph.loop.state.liveness import code_within, live_after, rebound_after
 from taskgraph.loop.state.locks import is_held
@@ -53,6 +54,7 @@ from taskgraph.loop.state.pickling import (
 from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.process_wide import own_outputs
 from taskgraph.loop.state.reach import INSTEAD, Unkeepable, reach
+from taskgraph.loop.state.table import with_table
 from taskgraph.loop.state.tensor_hooks import FirstHooks, is_handle, set_hooks
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
@@ -63,10 +65,41 @@ CONSTANT = 1 << 20
 WATCHED = 1 << 20
 """A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
 
-MOST_NAMED = 100
-"""A dictionary with more items contains data, and not variables."""
-
 _LIST = "Make a list of what it yields: items = iter(list(...))"
+
+
+class Saved(NamedTuple):
+    """A state that has been unpickled, and is not restored yet.
+
+    Attributes
+    ----------
+    contents, classes
+        The content of each object that the loop began with, and the class that the loop has given it, by path.
+    variables, deleted
+        The variables, and the names of those that the loop has deleted.
+    results
+        What cached functions have returned.
+    prints
+        The checksums that the restored state must have.
+    outside, names
+        What the task has changed outside of its function: contents of objects, and variables.
+    settings, hooks
+        What it has set for its thread, and the hooks of its tensors.
+    iterators
+        Iterators over lists, each with its position.
+    """
+
+    contents: list[tuple[str, Any]]
+    classes: list[tuple[str, type]]
+    variables: dict[str, Any]
+    deleted: list[str]
+    results: list[Result]
+    prints: Prints
+    outside: list[tuple[str, Any]]
+    names: list[tuple[str, Any]]
+    settings: Any
+    hooks: Sequence[Any] = ()
+    iterators: Sequence[tuple[Any, int]] = ()
 
 
 class LoopState:
@@ -195,11 +228,11 @@ class LoopState:
         ]
         return self._dump((contents, value)).frozen()
 
-    def assign(self, copies: Mapping[str, Packed]) -> None:
+    def assign_copies(self, copies: Mapping[str, Packed]) -> None:
         """Give variables, and the objects that they lead to, the values that they had when they were copied."""
         variables = {}
         for name, copy in copies.items():
-            unpickler = StateUnpickler(copy, self._known(), self._task)
+            unpickler = StateUnpickler(copy, self.known(), self._task)
             contents, variables[name] = unpickler.load()
             self._fill(contents, unpickler.iterators)
         for of, frame in self._named_frames():
@@ -210,7 +243,7 @@ class LoopState:
 
     def fill_parts(self, copy: Packed, paths: Container[str]) -> None:
         """Give some of the objects that a variable leads to the content that they had when it was copied."""
-        unpickler = StateUnpickler(copy, self._known(), self._task)
+        unpickler = StateUnpickler(copy, self.known(), self._task)
         contents, _ = unpickler.load()
         self._fill([one for one in contents if one[0] in paths], unpickler.iterators)
 
@@ -232,25 +265,55 @@ class LoopState:
             for name, value in variables.items()
         }
 
-    def named_values(self) -> dict[str, object]:
-        """Return the variables, and what the objects and dictionaries that the loop began with contain, by path."""
-        found = self._variables() | _made_outside(self._private)
-        for path, (value, kind) in self._found.items():
-            if kind is OBJECT or (kind is DICT and len(value) <= MOST_NAMED):
-                found.update((path + label, part) for label, part in kind.parts(value))
-        return found
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path, with those outside of the function that the program uses."""
+        variables = self._variables()
+        roots = [
+            Slot(name + of, variables[name + of], frame, name)
+            for of, frame in self._named_frames()
+            for name in sorted(frame.f_locals)
+            if name + of in variables
+        ]
+        for path, (names, name) in self.outside.variables.items():
+            if name in names and (name or names[name]):  # no name: a cell, or the defaults of a function
+                roots.append(Slot(path, names[name], names if name else None, name))
+        return entries_of(roots, self._all_paths())
+
+    def aliases(self, entries: Mapping[str, Entry]) -> dict[str, str]:
+        """Return those paths of some entries whose objects are saved under another path, each with that path."""
+        paths = self._all_paths()
+        inside = ((path, paths.get(id(one.slot.value), path)) for path, one in entries.items())
+        return {path: other for path, other in inside if other != path and other in self._found}
+
+    def differs_between_processes(self, path: str) -> bool:
+        """Return whether a value at module level was not the same in each process when the job began."""
+        return path in self._private.differing
+
+    def assign(self, slot: Slot, value: object) -> None:
+        """Let a variable, an attribute or an item refer to a value."""
+        if isinstance(slot.holder, types.FrameType):
+            _bind(slot.holder, {slot.key: value})
+        else:
+            assign(slot.holder, slot.key, value)
+
+    def delete(self, slot: Slot) -> None:
+        """Remove an attribute or an item. A variable of the function stays."""
+        if not isinstance(slot.holder, types.FrameType) and slot.parent:
+            delete(slot.holder, slot.key)
 
     def listing(self) -> str:
         """Return a table of all objects that belong to the state."""
         return listing(self._variables(), (type(self._task),))
 
-    def take(self, *, is_alone: bool = True) -> Packed:
+    def take(self, *, is_alone: bool = True, is_readable: bool = False) -> Packed:
         """Return the state as it is now. Its arrays are those of the program.
 
         Parameters
         ----------
         is_alone
             Whether no other task runs in this process. Otherwise arrays at module level soon contain something else.
+        is_readable
+            Whether the state may go into a checkpoint, and so needs a table.
 
         Raises
         ------
@@ -282,7 +345,17 @@ class LoopState:
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
         self._look_at_weak((contents, variables, outside, names, hooks))
-        return state
+        return with_table(state, self._readable(variables, outside)) if is_readable else state
+
+    def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
+        """Return the variables of the function, and those outside of it that lead to what the task has changed."""
+        changed = [path for path, _ in outside] + list(_made_outside(self._private))
+        found = {name: value for name, value in variables.items() if name != figures.NAME}
+        for path, (names, name) in self.outside.variables.items():
+            within = (f"{path}.", f"{path}[")
+            if name and name in names and any(one == path or one.startswith(within) for one in changed):
+                found[path] = names[name]
+        return found
 
     def _changed_outside(self, is_alone: bool) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
         """Return what the task has changed outside of its function: contents of objects, and variables."""
@@ -387,11 +460,12 @@ class LoopState:
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
         own = set(filter(may_fail_to_load, pickler.types))
         if own - self._loaded:
-            StateUnpickler(state, self._known(), self._task, copies=False).load()
+            StateUnpickler(state, self.known(), self._task, copies=False).load()
             self._loaded |= own
         return state
 
-    def _known(self) -> dict[str, object]:
+    def known(self) -> dict[str, object]:
+        """Return the objects that a saved state refers to by their paths."""
         found = {path: value for path, (value, _) in self._found.items()}
         return dict(self._hooks.objects()) | self.outside.objects | self._private.objects | found
 
@@ -425,34 +499,46 @@ class LoopState:
         needs_all
             Whether the state must contain all variables that the program has now.
         """
-        unpickler = StateUnpickler(state, self._known(), self._task)
-        contents, types_, variables, deleted, results, before, outside, names, kept_settings, *hooks = unpickler.load()
-        added = [name for name in self._variables() if name not in (*variables, *deleted)] if needs_all else []
-        if added:
+        saved = self.load(state)
+        added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
+        if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
-        contents = [one for one in contents if one[0] in self._found]  # only another task has imported numba
-        for path, cls in types_:  # the loop has assigned `__class__`
-            self._found[path][0].__class__ = cls
-        self._fill_outside(outside, names)
-        settings.put_back(kept_settings)
-        self._fill(contents, unpickler.iterators)
-        for tensor, tables in hooks:
-            set_hooks(tensor, tables)
-        put_back_results(self.outside.cached | self._inner_cached, results)
-        figures.restore(variables.get(figures.NAME, {}))
-        for of, frame in self._named_frames():
-            names = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
-            own = {name: variables[name + of] for name in names if name + of in variables}
-            gone = [name for name in names if name + of in deleted and name not in frame.f_code.co_freevars]
-            _bind(frame, own if of else own | not_kept(frame, [*own, *gone]), gone)
-        now = {name: value for name, value in self._variables().items() if name in variables}  # a `break` needs fewer
-        changed = differing(before, self._fingerprint(now))
+        self.restore(saved)
+        now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
+        changed = differing(saved.prints, self._fingerprint(now))
         if changed:
             raise Unkeepable(
                 changed[0],
                 "different after the restart: the code before the loop must do the same each time. If it does, a "
                 "library has not restored all of its object: keep plain values, and make the object in each step",
             )
+
+    def load(self, state: Packed, find: Callable[[str], object] | None = None) -> Saved:
+        """Unpickle a state. `find` returns the object for a path that the program does not have."""
+        unpickler = StateUnpickler(state, self.known(), self._task, find=find)
+        parts = unpickler.load()
+        fixed = Saved._fields.index("hooks")
+        return Saved._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+
+    def restore(self, saved: Saved) -> None:
+        """Fill the objects in place, and assign the variables. What the program does not have is left out."""
+        for path, cls in saved.classes:
+            if path in self._found:
+                self._found[path][0].__class__ = cls
+        known = self._private.objects
+        outside, names = ([one for one in some if one[0] in known] for some in (saved.outside, saved.names))
+        self._fill_outside(outside, names)
+        settings.put_back(saved.settings)
+        self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
+        for tensor, tables in saved.hooks:
+            set_hooks(tensor, tables)
+        put_back_results(self.outside.cached | self._inner_cached, saved.results)
+        figures.restore(saved.variables.get(figures.NAME, {}))
+        for of, frame in self._named_frames():
+            local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
+            own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
+            gone = [name for name in local if name + of in saved.deleted and name not in frame.f_code.co_freevars]
+            _bind(frame, own if of else own | not_kept(frame, [*own, *gone]), gone)
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""

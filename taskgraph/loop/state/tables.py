@@ -19,6 +19,15 @@ def is_of_pandas(cls: type) -> bool:
     return hasattr(pandas, "DataFrame") and issubclass(cls, pandas.DataFrame | pandas.Series | pandas.Index)
 
 
+def columns_of(value: Any) -> dict[str, object] | None:
+    """Return the columns of a data frame, or the values of a series, and its index. None: it is something else."""
+    if not is_of_pandas(type(value)) or not hasattr(value, "loc"):
+        return None
+    columns = {"index": value.index} | (dict(value.items()) if value.ndim == 2 else {"values": value})
+    arrays = {str(name): one.to_numpy() for name, one in columns.items()}
+    return {name: one.tolist() if one.dtype.hasobject else one for name, one in arrays.items()}
+
+
 def copy_of_table(table: Any) -> Any:
     """Return a copy with the same blocks. `DataFrame.copy` joins them, and then sums have other last bits."""
     copy = _bare(type(table))

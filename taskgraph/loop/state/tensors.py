@@ -5,6 +5,7 @@ Tensors and arrays of NumPy that share their memory still do so afterwards.
 
 from __future__ import annotations
 
+import ctypes
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -13,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.kind import Kind, Parts
+from taskgraph.loop.state.kind import Kind, Memory, Parts
 from taskgraph.loop.state.views import address_of, base_of
 
 
@@ -97,6 +98,21 @@ def _numbers(tensor: Any) -> NDArray[Any]:
         found: NDArray[Any] = tensor.numpy()
     except TypeError:
         found = tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy()
+    return found
+
+
+def state_dict_of(value: Any) -> dict[str, object] | None:
+    """Return what ``load_state_dict`` of a module or an optimizer takes. None: it is something else."""
+    torch: Any = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.optim.Optimizer):
+        return dict(torch.optim.Optimizer.state_dict(value))
+    if torch is None or not isinstance(value, torch.nn.Module):
+        return None
+    found: dict[str, object] = {}
+    for prefix, module in value.named_modules(remove_duplicate=False):  # `state_dict` would run the program's hooks
+        buffers = {name: one for name, one in module._buffers.items() if name not in module._non_persistent_buffers_set}
+        tensors = (one for one in (module._parameters | buffers).items() if one[1] is not None)
+        found.update((f"{prefix}.{name}".removeprefix("."), one) for name, one in tensors)
     return found
 
 
@@ -213,6 +229,19 @@ class _Tensor(Kind):
             return None
         data = value.detach().clone()
         return (data, value.requires_grad, value.grad) if value.is_leaf else (data, None, None)
+
+    def memory(self, value: Any) -> Memory | None:
+        if not _is_plain(value):
+            return None
+        storage, size, element = value.untyped_storage(), value.element_size(), str(value.dtype).removeprefix("torch.")
+        dtype = np.dtype(element if element in np.sctypeDict else f"u{size}")
+        if not value.numel():
+            return Memory(np.empty(tuple(value.shape), dtype), "tensor", element)
+        # After `value.numpy()` the program could no longer resize the memory.
+        whole = np.frombuffer((ctypes.c_char * storage.nbytes()).from_address(storage.data_ptr()), np.uint8)
+        strides = [size * stride for stride in value.stride()]
+        array = np.ndarray(tuple(value.shape), dtype, whole, size * value.storage_offset(), strides)
+        return Memory(array, "tensor", element, whole)
 
     def fill(self, value: Any, content: Any) -> None:
         data, requires_grad, gradient = content

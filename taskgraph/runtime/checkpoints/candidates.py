@@ -20,6 +20,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.program.inputs import ARGUMENTS, differences
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, inputs_of, is_extended
+from taskgraph.runtime.checkpoints.values import read_summary
 
 log = logging.getLogger(__name__)
 
@@ -43,10 +44,13 @@ class Candidates:
         Those to try, the best first.
     damaged
         Those whose manifests are damaged, each with the reason.
+    is_extended
+        Whether the first one is the final state of a job that now goes further.
     """
 
     manifests: tuple[Manifest, ...] = ()
     damaged: Mapping[Name, str] = field(default_factory=dict)
+    is_extended: bool = False
 
 
 def allow_fresh_start(
@@ -115,6 +119,10 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
         afresh = ", or start from scratch with resume='never', which abandons the old state"
         refuse_too_new(store, found.unfinished(found.too_new), afresh)
     complete, damaged = in_order(manifests, found.finished, config.epochs), found.unfinished(found.damaged)
+    extended = bool(complete) and is_extended(complete[0], config.epochs)
+    if not complete and config.resume == "require":
+        complete = [one for one in in_order(manifests, frozenset())[:1] if _is_loop_that_goes_on(store, one)]
+        extended = bool(complete)
     newest = complete[0].name.boundary if complete else -1
     incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
     for name, why in sorted((damaged | incomplete).items(), reverse=True):
@@ -123,17 +131,23 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     if differs is None:
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
             log.warning("job %r finds its checkpoints in %s, and writes new ones to %s", store.job, former, store.url)
-        return Candidates(tuple(complete), damaged)
+        return Candidates(tuple(complete), damaged, extended)
     there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
-    if is_extended(complete[0], config.epochs) and config.resume != "require":
+    if extended and config.resume != "require":
         log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)
         return Candidates((), damaged)
     instead = "give inputs= with the arguments that must stay the same, without those that may change, "
     raise UsageError(
         f"{there} was written by a job with other options: {differs}. Use the same options to resume from it, "
-        f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, or start from scratch with "
-        "resume='never', which abandons the old state"
+        f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, go on with the new inputs by "
+        "resume='changed', or start from scratch with resume='never', which abandons the old state"
     )
+
+
+def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
+    """Return True if a checkpoint is the final state of a loop program whose last loop may get more steps."""
+    summary = read_summary(store, manifest, 0) if manifest.final else None
+    return summary is not None and summary.can_go_on
 
 
 def _difference(manifest: Manifest, config: Config) -> str | None:
@@ -143,6 +157,8 @@ def _difference(manifest: Manifest, config: Config) -> str | None:
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"
     differ = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
+    if config.resume == "changed":
+        return None
     more = [f"{len(differ) - _NAMED} more differ"] if len(differ) > _NAMED else []
     return "; ".join(differ[:_NAMED] + more) or None
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Mapping
+from functools import cached_property
+from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -12,18 +14,21 @@ from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_file import LOOP, WAITING, Part, memory_of
 from taskgraph.backends.checkpoint_store import CheckpointStore, jobs_at
+from taskgraph.backends.checkpoint_values import dtype_of
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
 from taskgraph.runtime.checkpoints.candidates import ask, pass_over, refuse_too_new
+from taskgraph.runtime.checkpoints.values import Values, read_summary
 
 
-class Checkpoint(Mapping[TaskId, dict[str, "NDArray[Any] | bytes"]]):
-    """The state of all tasks after some epoch: ``checkpoint[task]["name"]``, with the names given to `protect`.
+class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
+    """The state of all tasks after some step or epoch: ``checkpoint[task]["name"]``.
 
-    Each access to a task reads its file and returns new arrays. For state that was protected with a ``save`` function,
-    the value is the bytes that this function returned.
+    A task of a loop program has its variables, and paths within them (`Values`). A task of a graph program is a
+    dictionary with the names given to `protect`; for state with a ``save`` function the value is the bytes that this
+    function returned. Each access reads the file and returns new arrays.
 
     Attributes
     ----------
@@ -49,7 +54,14 @@ class Checkpoint(Mapping[TaskId, dict[str, "NDArray[Any] | bytes"]]):
 
     def __repr__(self) -> str:
         what = "final state" if self.is_final else "checkpoint"
-        return f"<{what} of job {self.job!r} after {self.epoch} epochs, {len(self)} tasks>"
+        when = f"after {self.epoch} epochs" if self.step is None else f"at step {self.step}"
+        return f"<{what} of job {self.job!r} {when}, {len(self)} tasks>"
+
+    @cached_property
+    def step(self) -> int | None:
+        """The step of a loop program that comes next, in the first task that has a loop. None in a graph program."""
+        summaries = takewhile(bool, (read_summary(self._store, self._manifest, task) for task in self))
+        return next((one.step for one in summaries if one is not None and one.step is not None), None)
 
     def __len__(self) -> int:
         return self._manifest.num_tasks
@@ -57,21 +69,23 @@ class Checkpoint(Mapping[TaskId, dict[str, "NDArray[Any] | bytes"]]):
     def __iter__(self) -> Iterator[TaskId]:
         return iter(range(len(self)))
 
-    def __getitem__(self, task: TaskId) -> dict[str, NDArray[Any] | bytes]:
+    def __getitem__(self, task: TaskId) -> Mapping[str, Any]:
         if task not in range(len(self)):
             raise KeyError(task)
         return self._store.patiently(lambda: self._read(task))
 
-    def _read(self, task: TaskId) -> dict[str, NDArray[Any] | bytes]:
+    def _read(self, task: TaskId) -> Mapping[str, Any]:
         with self._store.open_task(self._manifest, task) as reader:
             parts = reader.head.parts
+            if LOOP in parts:
+                return Values(self._store, self._manifest, task, reader)
             values = [_room(part, length) for part, length in zip(parts, reader.head.lengths, strict=True)]
             reader.fill([memory_of(value) if isinstance(value, np.ndarray) else value for value in values])
         named = zip(parts, values, strict=True)
         return {
             part.name: value if isinstance(value, np.ndarray) else bytes(value)
             for part, value in named
-            if part not in (LOOP, WAITING)
+            if part != WAITING
         }
 
 
@@ -81,7 +95,7 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     Parameters
     ----------
     url
-        The value that was passed to ``Job(checkpoint=...)``.
+        The value that was passed to ``checkpoint=``.
     job
         The job's name. It may be omitted if the store contains only one job.
 
@@ -130,17 +144,7 @@ def _room(part: Part, length: int) -> NDArray[Any] | bytearray:
     """Allocate memory for a part."""
     if part.shape is None:
         return bytearray(length)
-    dtype = np.lib.format.descr_to_dtype(_fields(part.dtype))
-    if dtype.hasobject or dtype.itemsize * math.prod(part.shape) != length:
+    dtype = dtype_of(part.dtype)
+    if dtype.itemsize * math.prod(part.shape) != length:
         raise CheckpointDamaged(f"{part.describe()} does not have {length} bytes")
     return np.empty(part.shape, dtype, order="F" if part.order == "F" else "C")
-
-
-def _fields(described: Any) -> Any:
-    """Return a dtype's description in the form that NumPy requires: JSON has turned tuples into lists."""
-    if isinstance(described, str):
-        return described
-    return [
-        (name if isinstance(name, str) else tuple(name), _fields(inner), *map(tuple, shape))
-        for name, inner, *shape in described
-    ]

@@ -45,7 +45,7 @@ from taskgraph.runtime.rank.exit import end_all_ranks, exit_through_mpi, exit_wi
 from taskgraph.runtime.rank.observer import Observer
 from taskgraph.runtime.start.etcd import find_etcd
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
-from taskgraph.runtime.start.resume_point import find_resume_point
+from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.runtime.start.site import ROOT, Site, StartFailed, lost_ranks, meet, together
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
@@ -166,8 +166,12 @@ def _run(
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
     with nullcontext() if heartbeat is None else closing(heartbeat):
         resume_point = find_resume_point(communicator, config, site, lay_out(config, site), inherited, heartbeat)
-        if resume_point.decision.checkpoint is not None and site.rank == ROOT:
-            observer.resumes(resume_point.decision.checkpoint, resume_point.where(config.checkpoint))
+        if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
+            own = resume_point.decision.layout.primaries_of(site.rank)
+            compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
+            together(communicator, partial(compare, communicator.allgather))
+            if site.rank == ROOT:
+                observer.resumes(name, resume_point.where(config.checkpoint))
         decision = begin(communicator, config, site, coordinator, resume_point.decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, TaskgraphError
-from taskgraph.ids import Host, Rank
+from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
-from taskgraph.protocol.checkpoints import Name, is_extended
+from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
@@ -21,6 +21,7 @@ from taskgraph.runtime.checkpoints.candidates import (
     LIST_S,
     Candidates,
     allow_fresh_start,
+    ask,
     candidates,
     pass_over,
     verified,
@@ -28,7 +29,9 @@ from taskgraph.runtime.checkpoints.candidates import (
 )
 from taskgraph.runtime.checkpoints.catalog import ResumePoint
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.runtime.checkpoints.values import read_summary
 from taskgraph.runtime.start.site import HERE, ROOT, Site, together
+from taskgraph.runtime.state.replicas import Allgather, JobDefinition
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -135,8 +138,7 @@ def find_resume_point(
                 continue
             committed_called = min(answer for answer in answers if isinstance(answer, int))
             decision = replace(decision, committed_called=min(committed_called, decision.boundary))
-        extended = is_extended(manifests[0], config.epochs)
-        return ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), extended)
+        return ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.is_extended)
     decision = together(communicator, lambda: decide(None))
     if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
         damaged = {**found.damaged, **useless}
@@ -165,9 +167,27 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
                 pass_over(store, manifest.name, committed_called)
                 continue
             decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
-            return ResumePoint.after(manifest, decision, run, tuple(useless), is_extended(manifests[0], config.epochs))
+            return ResumePoint.after(manifest, decision, run, tuple(useless), found.is_extended)
         allow_fresh_start(store, config, {**found.damaged, **useless})
     return ResumePoint(decision=initial_decision({0: HERE}, layout), run=run, origin=run)
+
+
+def compare_with_checkpoint(
+    definition: JobDefinition, store: CheckpointStore, name: Name, tasks: Iterable[TaskId]
+) -> Callable[[Allgather], None]:
+    """Read the summaries of some tasks, and return the function that lets the job compare itself with them.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+    resumes = definition.resumes
+    manifest = None if resumes is None else ask(store, partial(store.manifest, name))
+    if resumes is None or manifest is None:
+        return lambda allgather: None
+    summaries = {task: read_summary(store, manifest, task) for task in tasks}
+    return partial(resumes, {task: one for task, one in summaries.items() if one is not None})
 
 
 def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
+from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 
 _Answer = TypeVar("_Answer")
 
+Allgather = Callable[[Any], list[Any]]
+"""Returns the values that all ranks give to it."""
+
 Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
 
@@ -50,6 +54,9 @@ class JobDefinition:
     compare
         Called on each rank before the first epoch, with the communicator of all ranks. None: there is nothing to
         compare.
+    resumes
+        Called on each rank of a loop program that resumes from a checkpoint, before the first epoch. It gets the
+        summaries of the tasks of this rank, and a function that gathers a value from all ranks.
     locate
         Says where the job is at a boundary, for messages.
     """
@@ -59,6 +66,7 @@ class JobDefinition:
     linkages: Mapping[str, Linkage]
     returns_result: bool = False
     compare: Callable[[Intracomm], None] | None = None
+    resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
     locate: Locate = epoch_at
 
 

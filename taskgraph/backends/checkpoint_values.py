@@ -1,0 +1,166 @@
+"""The values of a loop in a checkpoint, under their paths. Any program can read them: nothing is unpickled.
+
+The first part of a loop's state is its `Summary`, in JSON. It names the part with the *table*, a JSON object with a
+node for each variable:
+
+=========================================== ===========================================================================
+``null``, ``true``, ``1``, ``0.5``, ``"a"`` the value itself
+``{"complex": [1, 2]}``                     a complex number
+``{"list": [node, ...]}``                   a list; ``"tuple"`` and ``"set"`` likewise
+``{"dict": [[key, node], ...]}``            a dictionary; a key is a node too
+``{"object": [[name, node], ...]}``         the attributes of an object, whose ``"type"`` is a text
+``{"array": 3, "offset": 0, ...}``          an array within one of `Summary.parts`, with ``"dtype"``, ``"shape"`` and
+                                            ``"strides"``. ``"type"`` says what it was: ``"array"``, ``"tensor"`` (whose
+                                            dtype is ``"element"``), ``"scalar"``, ``"list"`` or ``"bytes"``
+``{"same": "model.w"}``                     the object that has this path
+``{"absent": "why", "type": "KDTree"}``     a value that only the program can read, or that is not stored
+=========================================== ===========================================================================
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from taskgraph.backends.checkpoint_blocks import Memory
+from taskgraph.errors import CheckpointDamaged
+
+Node: TypeAlias = Any
+
+SEQUENCES: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Summary:
+    """Where a task of a loop program is.
+
+    Attributes
+    ----------
+    step, loop
+        The step that comes next, or the one after the last; and the label of its loop. None: it has begun no loop.
+    has_returned
+        Whether its function has returned. The values are then those at the end of its last loop.
+    can_go_on
+        Whether it has returned, and could go on with more steps of its last loop.
+    table, parts
+        The number of the part with the table, or None; and those of the parts that the table refers to.
+    origin
+        What the run was started from (`taskgraph.loop.provenance`).
+    """
+
+    step: int | None = None
+    loop: str = ""
+    has_returned: bool = False
+    can_go_on: bool = False
+    table: int | None = None
+    parts: tuple[int, ...] = ()
+    origin: Mapping[str, Any] = field(default_factory=dict)
+
+    def encode(self) -> bytes:
+        """Return the first part of the state."""
+        return json.dumps(asdict(self), separators=(",", ":")).encode()
+
+    @staticmethod
+    def is_in(part: Memory) -> bool:
+        """Return True if the first part of a state is a summary. In format 2 it is a pickle."""
+        return bytes(part[:1]) == b"{"
+
+    @classmethod
+    def decode(cls, part: Memory) -> Summary:
+        """Read the first part of a state. Raises CheckpointDamaged."""
+        try:
+            fields = json.loads(bytes(part))
+            known = {name: fields[name] for name in cls.__slots__ if name in fields}
+            return replace(cls(**known), parts=tuple(fields.get("parts", ())))
+        except (AttributeError, TypeError, ValueError, RecursionError) as error:
+            raise CheckpointDamaged(f"its summary cannot be read: {error!r}") from error
+
+
+def form_of(node: Node) -> str:
+    """Return the key that says what a node is, or ``"plain"``."""
+    return next(iter(node)) if isinstance(node, dict) else "plain"
+
+
+def children(node: Node) -> Iterator[tuple[str, Node]]:
+    """Yield the nodes within one, each with its addition to the path."""
+    match form := form_of(node):
+        case "list" | "tuple":
+            yield from ((f"[{at}]", one) for at, one in enumerate(node[form]))
+        case "dict":
+            yield from ((label_of(key, at), one) for at, (key, one) in enumerate(node[form]))
+        case "object":
+            yield from ((f".{name}", one) for name, one in node[form])
+
+
+def label_of(key: object, at: int) -> str:
+    """Return what the item of a dictionary adds to its path, given its key and its position."""
+    return f"[{key!r}]" if isinstance(key, str | int | float | None) else f"[#{at}]"
+
+
+def leaves(path: str, node: Node) -> Iterator[tuple[str, Node]]:
+    """Yield the nodes below one that contain no others, each with its path. A short list of plain values is one."""
+    inner = list(children(node))
+    if not inner or (form_of(node) in SEQUENCES and all(form_of(one) == "plain" for _, one in inner)):
+        yield path, node
+        return
+    for label, one in inner:
+        yield from leaves(path + label, one)
+
+
+def dtype_of(described: Any) -> np.dtype[Any]:
+    """Return the dtype that `numpy.lib.format.dtype_to_descr` has described, after a round trip through JSON.
+
+    Raises
+    ------
+    CheckpointDamaged
+        It is no dtype, or its elements refer to objects.
+    """
+    try:
+        dtype: np.dtype[Any] = np.lib.format.descr_to_dtype(_with_tuples(described))
+    except (TypeError, ValueError) as error:
+        raise CheckpointDamaged(f"{described!r} is no type of an array") from error
+    if dtype.hasobject:
+        raise CheckpointDamaged(f"an array of {described!r} would refer to objects")
+    return dtype
+
+
+def _with_tuples(described: Any) -> Any:
+    if isinstance(described, str):
+        return described
+    return [
+        (name if isinstance(name, str) else tuple(name), _with_tuples(inner), *map(tuple, shape))
+        for name, inner, *shape in described
+    ]
+
+
+def bytes_of(node: Node) -> int:
+    """Return the size of an array; 0 for any other node."""
+    return dtype_of(node["dtype"]).itemsize * math.prod(node["shape"]) if form_of(node) == "array" else 0
+
+
+def describe(node: Node) -> str:
+    """Return a few words about a node that contains no others."""
+    match form_of(node):
+        case "array":
+            return f"{node['type']} {node.get('element') or dtype_of(node['dtype'])} {tuple(node['shape'])}"
+        case "same":
+            return f"the same as {node['same']}"
+        case "absent":
+            return f"{node['type']}, {node['absent']}"
+        case "object":
+            return str(node["type"])
+        case "complex":
+            return repr(complex(*node["complex"]))
+        case "plain":
+            text = repr(node)
+        case form:
+            text = repr(node[form])
+    return text if len(text) <= _LONG else f"{text[: _LONG - 3]}..."
+
+
+_LONG = 50

@@ -1,0 +1,75 @@
+"""Write the values of a checkpoint to a file that other programs read: ``.npz`` or ``.safetensors``."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.errors import UsageError
+from taskgraph.runtime.checkpoints.values import Values
+
+Arrays: TypeAlias = Mapping[str, NDArray[Any]]
+
+
+def arrays_of(values: Mapping[str, Any], paths: Sequence[str]) -> Arrays:
+    """Return the arrays of a task below some paths, or all. Those below a single path are named without it.
+
+    Raises
+    ------
+    UsageError
+        The task has no such path, or no array there.
+    """
+    found = {}
+    for path in paths or values:
+        try:
+            below = values.arrays(path) if isinstance(values, Values) else {"": _as_array(values[path])}
+        except KeyError as error:
+            raise UsageError(f"the checkpoint has no value {error.args[0]}: see taskgraph checkpoint show") from None
+        for rest, array in below.items():
+            found[rest.removeprefix(".") if rest and len(paths) == 1 else path + rest] = array
+    if not found:
+        raise UsageError(f"there are no arrays in {', '.join(paths) or 'this task'}: see taskgraph checkpoint show")
+    return found
+
+
+def _as_array(value: NDArray[Any] | bytes) -> NDArray[Any]:
+    return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
+
+
+def writer_of(file: Path) -> Callable[[Arrays], None]:
+    """Return the function that writes a file, by its suffix. Raises UsageError if there is none."""
+    if file.suffix.lower() == ".npz":
+        return partial(_write, _write_npz, file)
+    if file.suffix.lower() != ".safetensors":
+        raise UsageError(f"{file} has an unknown format: let its name end in .npz or .safetensors")
+    try:
+        from safetensors.numpy import save
+    except ImportError:
+        raise UsageError(f"{file} needs a library: pip install safetensors, or write an .npz file") from None
+
+    def write(file: Path, arrays: Arrays) -> None:
+        numbers = {name: np.asarray(one, order="C") for name, one in arrays.items() if one.dtype.kind in "biuf"}
+        file.write_bytes(save(numbers))
+
+    return partial(_write, write, file)
+
+
+def _write(write: Callable[[Path, Arrays], None], file: Path, arrays: Arrays) -> None:
+    try:
+        write(file, arrays)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be written: {error.strerror}") from error
+
+
+def _write_npz(file: Path, arrays: Arrays) -> None:
+    """Do the same as `numpy.savez`, which would take a variable called ``file`` for its own argument."""
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, array in arrays.items():
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as stream:
+                np.lib.format.write_array(stream, array, allow_pickle=False)
