@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "slot_writers.py"
-SECONDS = 2.5
+ROUNDS = pytest.mark.parametrize("rounds", [30, pytest.param(300, marks=pytest.mark.soak)])
 
 
 @pytest.fixture
@@ -26,31 +26,30 @@ def shared() -> Iterator[Path]:
     shutil.rmtree(path)
 
 
-def run(scenario: str, path: Path, *how: str) -> dict[str, int]:
+def run(scenario: str, path: Path, rounds: int, *how: str) -> dict[str, int]:
     """Run a scenario. Its seed goes into the command line, so a failure shows it."""
-    command = [sys.executable, str(PROGRAM), scenario, str(path), str(SECONDS), str(random.randrange(10**6)), *how]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    command = [sys.executable, str(PROGRAM), scenario, str(path), str(rounds), str(random.randrange(10**6)), *how]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, f"{command}\n{done.stderr}"
     return json.loads(done.stdout)
 
 
+@ROUNDS
 @pytest.mark.parametrize("how", [[], ["repeat"]], ids=["written", "repeated"])
-def test_a_writer_killed_anywhere_leaves_only_whole_snapshots_and_its_memory(shared, how):
-    counts = run("killed", shared / "slots", *how)
-    assert counts["kills"] >= 10
-    assert counts["newest"] >= 10
-    assert counts["seen"] >= 10
+def test_a_writer_killed_anywhere_leaves_only_whole_snapshots_and_its_memory(shared, how, rounds):
+    counts = run("killed", shared / "slots", rounds, *how)
+    assert min(counts["kills"], counts["newest"]) >= rounds
+    assert counts["seen"] > 0
 
 
+@ROUNDS
 @pytest.mark.parametrize("how", [[], ["repeat"]], ids=["written", "repeated"])
-def test_a_writer_stopped_anywhere_changes_nothing_below_the_floor_when_it_goes_on(shared, how):
-    counts = run("stopped", shared / "slots", *how)
-    assert counts["stops"] >= 10
-    assert counts["seen"] >= 10
+def test_a_writer_stopped_anywhere_changes_nothing_below_the_floor_when_it_goes_on(shared, how, rounds):
+    counts = run("stopped", shared / "slots", rounds, *how)
+    assert min(counts["stops"], counts["seen"]) >= rounds
 
 
-def test_what_is_listed_after_the_floor_was_raised_is_final_while_others_write(shared):
-    counts = run("fenced", shared / "slots")
-    assert counts["raises"] >= 100
-    assert counts["seen"] >= 100
-    assert counts["written"] >= 100
+@ROUNDS
+def test_what_is_listed_after_the_floor_was_raised_is_final_while_others_write(shared, rounds):
+    counts = run("fenced", shared / "slots", 4 * rounds)
+    assert min(counts["raises"], counts["seen"], counts["written"]) >= 4 * rounds

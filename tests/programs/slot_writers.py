@@ -1,6 +1,6 @@
 """Writers of snapshots that are killed, stopped and fenced while a reader looks on: run by `test_slot_kills.py`.
 
-Usage: slot_writers.py SCENARIO DIRECTORY SECONDS SEED [repeat]. Prints one JSON line of counts; what is wrong is an
+Usage: slot_writers.py SCENARIO DIRECTORY ROUNDS SEED [repeat]. Prints one JSON line of counts; what is wrong is an
 assertion. With `repeat` the state is arrays only, and snapshots are repeated as in most epochs of a job.
 """
 
@@ -117,12 +117,11 @@ def keep_writing(path: Path, generation: int) -> None:
         slots.free_below(boundary - 1, generation)
 
 
-def killed(path: Path, seconds: float, chance: random.Random) -> dict[str, int]:
+def killed(path: Path, rounds: int, chance: random.Random) -> dict[str, int]:
     """Kill writer after writer at any instruction; each takes over what the one before left."""
     slots = SlotDir.create(path)
     kills = seen = newest = 0
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    while kills < rounds or newest < rounds:  # on a busy machine many writers are killed before they write
         kills += 1
         slots.raise_floor(kills)
         pid = fork(lambda generation=kills: keep_writing(path, generation))
@@ -158,14 +157,13 @@ def write_until_fenced(path: Path, words: Words) -> None:
                 time.sleep(0)
 
 
-def stopped(path: Path, seconds: float, chance: random.Random) -> dict[str, int]:
+def stopped(path: Path, rounds: int, chance: random.Random) -> dict[str, int]:
     """Stop a writer anywhere, raise the floor, let it go on: it changes nothing any more."""
     slots, words = SlotDir.create(path), Words()
     pid = fork(lambda: write_until_fenced(path, words))
     stops = seen = 0
-    until = time.monotonic() + seconds
     try:
-        while time.monotonic() < until:
+        while stops < rounds or seen < rounds:
             time.sleep(chance.uniform(0, 0.003))
             os.kill(pid, signal.SIGSTOP)
             assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])
@@ -206,17 +204,16 @@ def hammer(path: Path, words: Words, task: int) -> None:
         whole = [(index, cycle) for index, cycle in whole if table.free(index, cycle, generation) == native.FENCED]
 
 
-def fenced(path: Path, seconds: float, chance: random.Random) -> dict[str, int]:
+def fenced(path: Path, rounds: int, chance: random.Random) -> dict[str, int]:
     """Raise the floor while others write: what is listed when that returns is final until they hear of it."""
     slots, words = SlotDir.create(path, capacity=64), Words()
     table = slots.table
     pids = [fork(lambda task=task: hammer(path, words, task)) for task in range(2)]
     raises = seen = 0
-    until = time.monotonic() + seconds
     try:
-        while time.monotonic() < until:
+        while raises < rounds or seen < rounds:
             written = words[1], words[2]
-            while (words[1], words[2]) == written and time.monotonic() < until:
+            while (words[1], words[2]) == written:
                 time.sleep(0)  # they have heard of the generation
             for _ in range(chance.randrange(200)):
                 pass
@@ -238,4 +235,4 @@ def fenced(path: Path, seconds: float, chance: random.Random) -> dict[str, int]:
 
 if __name__ == "__main__":
     scenario = {"killed": killed, "stopped": stopped, "fenced": fenced}[sys.argv[1]]
-    print(json.dumps(scenario(Path(sys.argv[2]), float(sys.argv[3]), random.Random(int(sys.argv[4])))))
+    print(json.dumps(scenario(Path(sys.argv[2]), int(sys.argv[3]), random.Random(int(sys.argv[4])))))
