@@ -2,9 +2,8 @@
 
 Every process of a job inherits the environment variable `MARKER`, whose value is unique to the job. A process that has
 dropped the variable is found by its session or its parents. Files in ``/dev/shm`` have no such marker. A file there
-counts if it appeared after the job began, and no other process has it open or names it on its command line. While
-another job runs on the machine, the job must also have been seen to use the file. The same applies to files that Open
-MPI leaves for any process without a launcher.
+counts only if it appeared after the job began, and was seen to belong to the job: a process of the job had it open or
+was its owner. What else appears there may belong to another job, which may need it although nobody has it open.
 """
 
 from __future__ import annotations
@@ -19,7 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from taskgraph.backends.mpi_files import is_lone_segment, lone_sessions
+from taskgraph.backends.files import read_process
+from taskgraph.backends.mpi_files import lone_sessions
+from taskgraph.backends.processes import alive
 
 MARKER = "SPMD_JOB"
 """Name of the environment variable. It does not begin with ``TASKGRAPH_``, which is reserved for options."""
@@ -97,7 +98,7 @@ def leftovers(
     before
         What `shared_files` returned before the job began. Without it, files in ``/dev/shm`` are ignored.
     known
-        Names in ``/dev/shm`` that the job was seen to have open.
+        What `shared_by` returned while the job ran.
     """
     left = [str(one) for one in processes(marker, session)]
     if before:
@@ -125,27 +126,28 @@ def shared_files() -> frozenset[str]:
 
 
 def shared_by(marker: str) -> frozenset[str]:
-    """Return the names in ``/dev/shm`` that the processes of a job have open now."""
-    paths = (Path(path) for one in processes(marker) for path in _open_files(one.pid))
+    """Return the names in ``/dev/shm`` that the processes of a job have open or own now."""
+    pids = {one.pid for one in processes(marker)}
+    paths = (Path(path) for pid in pids for path in _open_files(pid))
     parts = (path.relative_to(SHARED).parts for path in paths if SHARED in path.parents)
-    return frozenset("/".join(part[: 2 if _USERS.fullmatch(part[0]) else 1]) for part in parts)
+    opened = {"/".join(part[: 2 if _USERS.fullmatch(part[0]) else 1]) for part in parts}
+    return frozenset(opened | {name for name in shared_files() if _owner(name) in pids})
 
 
 def abandoned(marker: str, before: frozenset[str], known: Collection[str] = ()) -> list[str]:
-    """Return the new names in ``/dev/shm`` that belong to this user and that no other live process uses."""
+    """Return the new names in ``/dev/shm`` that belong to the job, and that no other live process uses."""
     new = []
     for name in sorted(shared_files() - before):
         with suppress(FileNotFoundError):
-            if os.lstat(SHARED / name).st_uid == os.geteuid():
+            if (name in known or marker in name) and os.lstat(SHARED / name).st_uid == os.geteuid():
                 new.append(name)
     if not new:
         return []
     ours = {one.pid for one in processes(marker)}
+    # A job opens the directories of other jobs for a moment, to see whether they are stale.
+    new = [name for name in new if _owner(name) in {None, *ours}]
     ours.add(os.getpid())  # this process opens such files only to look into them
     others = [one for one in _everyone() if one.pid not in ours]
-    if any(one.rank is not None for one in others):
-        new = [name for name in new if name in known or marker in name]
-    new = [name for name in new if name in known or not is_lone_segment(name)]
     used = {path for one in others for path in _open_files(one.pid)}
     commands = [one.command for one in others]
     return [
@@ -165,13 +167,22 @@ def end_all(marker: str, session: int | None = None, limit_s: float = 10.0) -> N
         Some are still alive after `limit_s` seconds.
     """
     deadline = time.monotonic() + limit_s
-    while alive := processes(marker, session):
+    while left := processes(marker, session):
         if time.monotonic() > deadline:
-            raise TimeoutError(f"still alive {limit_s} s after SIGKILL: {'; '.join(map(str, alive))}")
-        for one in alive:
+            raise TimeoutError(f"still alive {limit_s} s after SIGKILL: {'; '.join(map(str, left))}")
+        for one in left:
             with suppress(ProcessLookupError):
                 os.kill(one.pid, signal.SIGKILL)
         time.sleep(0.01)
+
+
+def _owner(name: str) -> int | None:
+    """Return the pid of the live process that a directory of taskgraph, or the note of a starting rank, names."""
+    if "/" not in name:
+        return None
+    path = SHARED / name
+    process = read_process(path if path.name.startswith("starting.") else path / "owner")
+    return process.pid if process is not None and alive(process) else None
 
 
 def _everyone() -> Iterator[LeftProcess]:

@@ -156,7 +156,7 @@ class Running:
     def wait(self, timeout_s: float) -> bool:
         """Wait for the launcher. Return True if it ended within `timeout_s` seconds.
 
-        Meanwhile, note which files in ``/dev/shm`` the job has open.
+        Meanwhile, note which files in ``/dev/shm`` belong to the job.
         """
         deadline = time.monotonic() + timeout_s
         while (left_s := deadline - time.monotonic()) > 0:
@@ -167,7 +167,7 @@ class Running:
         return False
 
     def shared(self) -> frozenset[str]:
-        """Return the names in ``/dev/shm`` that the job was seen to have open."""
+        """Return the names in ``/dev/shm`` that were seen to belong to the job."""
         return self._known
 
     def finish(self, timeout_s: float = 60.0, settle_s: float = 10.0) -> Completed:
@@ -187,13 +187,11 @@ class Running:
         LeftBehind
             Processes or files of the job were left after `settle_s` seconds.
         """
-        try:
-            status = self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
+        if not self.wait(timeout_s):
             alive = [f"{one}, threads wait in {waits(one.pid)}" for one in processes(self.marker, self.pid)]
             self.end()
             summary = "\n".join([f"the job did not end in {timeout_s} s; its live processes:", *alive])
-            raise JobHung(f"{summary}\n{self._report()}") from None
+            raise JobHung(f"{summary}\n{self._report()}")
         seconds = time.monotonic() - self._started
         left = self.settle(settle_s)
         if not left and not self._transcript.close(settle_s):
@@ -201,7 +199,7 @@ class Running:
         self.end()
         if left:
             raise LeftBehind("the job left behind: " + "; ".join(left) + f"\n{self._report()}", left)
-        return Completed(status, self.stdout, self.stderr, seconds)
+        return Completed(self._process.returncode, self.stdout, self.stderr, seconds)
 
     def leftovers(self) -> list[str]:
         """Describe the processes and files that the job has at this moment, one line each."""

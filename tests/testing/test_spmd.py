@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import tempfile
+import uuid
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from taskgraph.backends.mpi_files import lone_sessions
 from taskgraph.errors import UsageError
+from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.testing import spmd
-from taskgraph.testing.leftovers import MARKER, end_all, leftovers, processes
+from taskgraph.testing.leftovers import MARKER, abandoned, end_all, leftovers, processes
 from taskgraph.testing.mpirun import command, environment
 
 # A job of taskgraph's sets the variable itself (taskgraph.backends.mpi): it spares a start of MPI a second.
@@ -147,6 +151,40 @@ def test_a_file_of_another_job_that_runs_is_left_alone():
         done.finish()
         assert mine.exists()
     assert not mine.exists()
+
+
+def test_a_file_that_a_job_had_open_is_named_and_removed_whatever_its_name():
+    forgotten = Path("/dev/shm", uuid.uuid4().hex)
+    code = f"import signal; file = open('{forgotten}', 'w'); print('open', flush=True); signal.pause()"
+    with spmd.start(code, ranks=1) as job:
+        job.wait_for_line("open")
+        os.kill(job.ranks()[0], signal.SIGKILL)
+        with pytest.raises(spmd.LeftBehind, match=str(forgotten)):
+            job.finish(settle_s=0.2)
+    assert not forgotten.exists()
+
+
+def test_what_others_make_meanwhile_is_left_alone_although_nobody_has_it_open():
+    with spmd.start(HELLO, ranks=1) as job, tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        with closing(SupervisedAttempt.begin()) as between_two_launches:
+            job.finish()
+            assert between_two_launches.directory.exists()
+            assert Path(other).exists()
+
+
+def test_a_directory_belongs_to_the_job_of_its_owner():
+    code = """
+        import signal
+        from taskgraph.runtime.host.supervised import SupervisedAttempt
+        print("made", SupervisedAttempt.begin().directory, flush=True)
+        signal.pause()
+    """
+    with spmd.start(code, ranks=1) as job:
+        directory = Path(job.wait_for_line(r"made (\S+)")[1])
+        name = str(directory.relative_to("/dev/shm"))
+        assert name in job.shared()
+        assert abandoned("a job that has looked into it", frozenset("."), [name]) == []
+    assert not directory.exists()
 
 
 def test_a_temporary_file_that_a_job_forgets_is_named():
