@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 from taskgraph.errors import UsageError
 from taskgraph.spelling import read_duration, read_switch
@@ -32,6 +32,44 @@ JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _CHOICES = {"placement": Placement, "progress": ProgressMode, "waiting": Waiting, "resume": Resuming}
 _SWITCHES = ("rehearse", "list_state")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
+
+
+class CheckPlan(NamedTuple):
+    """What ``taskgraph check`` wants of one run of a program.
+
+    Attributes
+    ----------
+    run
+        0: the run that writes the checkpoint. Later ones resume from it.
+    steps
+        The number of steps or epochs before the checkpoint, and after it.
+    job
+        The number of the job in its program, from 1.
+    directory
+        Where the checkpoint and the records go.
+    """
+
+    run: int
+    steps: int
+    job: int
+    directory: str
+
+    def encode(self) -> str:
+        """Return the value of the option ``check``."""
+        return ":".join(map(str, self))
+
+    @classmethod
+    def decode(cls, text: str) -> CheckPlan:
+        """Read the value of the option. Raises UsageError if ``taskgraph check`` did not write it."""
+        found = re.fullmatch(r"(\d+):(\d+):(\d+):(/.*)", text)
+        if found is None:
+            raise UsageError(f"check={text!r} is not for you to set: run 'taskgraph check driver.py'")
+        return cls(int(found[1]), int(found[2]), int(found[3]), found[4])
+
+    def options(self) -> dict[str, object]:
+        """Return the options that take the place of the program's own."""
+        store = {"checkpoint": f"{self.directory}/store", "checkpoint_every": "auto", "checkpoint_every_s": None}
+        return store | {"resume": "auto", "rehearse": 0, "faults": "", "progress": "off"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +158,8 @@ class Config:
     """For tests: failures to inject, in the syntax of `taskgraph.testing.faults`."""
     proof: str | None = None
     """Directory where ranks write the final state, failures and recoveries, for ``taskgraph chaos``."""
+    check: str | None = None
+    """The `CheckPlan` of this run. ``taskgraph check`` sets it; do not set it yourself."""
     supervised: str | None = None
     """Run and attempt that this process belongs to. ``taskgraph run`` sets it; do not set it yourself."""
     waiting: Waiting = "auto"
@@ -210,6 +250,11 @@ class Config:
             if path is not None and not os.access(path, os.R_OK):
                 raise UsageError(f"{option}={path!r} cannot be read")
 
+    @property
+    def check_plan(self) -> CheckPlan | None:
+        """What ``taskgraph check`` wants of this run, or None."""
+        return None if self.check is None else CheckPlan.decode(self.check)
+
     def password(self) -> str | None:
         """Return the password of `etcd_user`, from `etcd_password` or `etcd_password_file`."""
         if self.etcd_password_file is not None:
@@ -240,6 +285,8 @@ class Config:
                 values[option] = _parse(option, text)
         if isinstance(values.get("checkpoint_every"), timedelta) and "checkpoint_every_s" not in values:
             values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
+        if "check" in values:
+            values |= CheckPlan.decode(str(values["check"])).options()
         task = environ.get("SLURM_ARRAY_TASK_ID", "")
         if task and isinstance(values.get("name"), str):  # the tasks of an array run the same driver at the same time
             values["name"] = f"{values['name']}.{task}"

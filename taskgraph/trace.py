@@ -9,6 +9,7 @@ point                       reached
 ==========================  ===========================================================================================
 ``epoch``                   an epoch begins; the subject is its number
 ``step``                    a step of a loop program begins; the subject is its number, and that of all steps before it
+``state``                   the same, or a loop has ended; the subject is the loop
 ``compute.begin``           a processor is about to run, or a step of a loop program; then the subject is ``"step"``
 ``compute.end``             the code of a processor has returned
 ``send.put``                a value for another rank was put

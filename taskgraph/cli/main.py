@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from taskgraph.cli.chaos import chaos
+from taskgraph.cli.check import check
 from taskgraph.cli.checkpoint import checkpoint
 from taskgraph.cli.run import run
 from taskgraph.cli.slurm import slurm
@@ -17,6 +18,7 @@ def main() -> None:
 
 
 main.add_command(chaos)
+main.add_command(check)
 main.add_command(run)
 main.add_command(slurm)
 main.add_command(checkpoint)

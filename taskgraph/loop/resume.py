@@ -67,7 +67,7 @@ class Start(NamedTuple):
         """Describe a loop that is about to begin."""
         entries = state.entries()
         times = times_among({path: one.slot.value for path, one in entries.items()})
-        values = {path: (one.digest, one.form, _text(one)) for path, one in entries.items()}
+        values = {path: (one.digest, one.form, text_of(one)) for path, one in entries.items()}
         return cls((*arguments, *state.outside.constants), times=times, values=values)
 
     def encode(self) -> bytes:
@@ -80,7 +80,8 @@ class Start(NamedTuple):
         return cls(*loads(pickled)) if pickled else cls()
 
 
-def _text(entry: Entry) -> str:
+def text_of(entry: Entry) -> str:
+    """Return a value as text if it is plain and short, or else an empty text."""
     value = entry.slot.value
     is_short = type(value) in (list, tuple) and len(value) < 8 and all(isinstance(one, ATOMS) for one in value)
     if not (isinstance(value, ATOMS) or is_short) or (type(value) is int and value.bit_length() > 128):
@@ -273,7 +274,7 @@ class Merge:
     def _report(self, conflicts: list[str], added: list[str], now: Mapping[str, Entry]) -> str:
         taken = self._shown([path for path in self._changed if path not in conflicts])
         kept = [
-            f"{self._change(path)}, but the loop has changed it: {_text(now[path]) or 'the saved value'} counts"
+            f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} counts"
             for path in self._shown(conflicts)
             if path in now
         ]
@@ -283,7 +284,7 @@ class Merge:
         return _some(lines, "\n  ", 3 * _NAMED)
 
     def _change(self, path: str) -> str:
-        now, then = _text(self._new[path]), self._old[path].text
+        now, then = text_of(self._new[path]), self._old[path].text
         return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with other values"
 
     def _shown(self, paths: list[str]) -> list[str]:

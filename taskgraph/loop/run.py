@@ -169,7 +169,7 @@ def run(
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
-    if job.config.checkpoint is not None and name is None:
+    if job.config.checkpoint is not None and name is None and job.config.check is None:
         raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by it")
     if tasks is None or job.config.checkpoint is not None:  # options from the environment are known only now
         job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)

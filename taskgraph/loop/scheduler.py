@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import sys
 import time
@@ -134,6 +135,8 @@ class Scheduler:
     ----------
     is_always_due
         Whether a boundary is due before every step.
+    is_timed
+        Whether boundaries come from time to time. If not, only a checkpoint asks for one.
     directory
         The working directory of the process.
     interrupt
@@ -156,6 +159,7 @@ class Scheduler:
         self._limits = StepLimits()
         self._allowance = NEAR_STEPS
         self.is_always_due = False
+        self.is_timed = True
         self.interrupt = Interrupt()
         self._has_warned = False
         self._drawing: Runnable | None = None
@@ -214,7 +218,8 @@ class Scheduler:
     def _plan_boundary(self, overhead: int) -> None:
         """Set the time of the next boundary. The last one, or the attempt at one, is over, and has cost some time."""
         self._count_cost()
-        self._due = time.monotonic() + max(SHORTEST_S, overhead * self._cost)
+        pause_s = max(SHORTEST_S, overhead * self._cost)
+        self._due = time.monotonic() + pause_s if self.is_timed or self._was_boundary_wanted else math.inf
         self._cost = 0.0
 
     def add_cost(self, seconds: float) -> None:

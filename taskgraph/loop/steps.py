@@ -12,13 +12,14 @@ from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.steps import Count, StepIterator
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
-from taskgraph.loop.clocks import Time, stale
+from taskgraph.ids import TaskId
+from taskgraph.loop.clocks import Time, is_reading, stale
 from taskgraph.loop.mark import Mark
 from taskgraph.loop.other_arguments import with_new_values
 from taskgraph.loop.program import Program
 from taskgraph.loop.provenance import Edit
 from taskgraph.loop.ranks import look_for_ranks
-from taskgraph.loop.resume import Merge, Start
+from taskgraph.loop.resume import Merge, Start, text_of
 from taskgraph.loop.state import generators
 from taskgraph.loop.state.executors import wait_for_calls
 from taskgraph.loop.state.first_answers import has_repeated_time
@@ -33,10 +34,13 @@ from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.reach import SharedByTasks, Unkeepable
 from taskgraph.loop.state.snapshot import LoopState
 from taskgraph.program.inputs import differences
+from taskgraph.runtime.checkpoints.check import Sample
 
 
 class Looping(Protocol):
     """The task that runs the loop."""
+
+    id: TaskId
 
     @property
     def steps_before(self) -> int:
@@ -137,6 +141,7 @@ class Steps(StepIterator):
             self._end()
             raise StopIteration
         if trace.hook is not None:
+            trace.hook("state", self)
             trace.hook("step", (count.step, self._task.steps_before))
             trace.hook("compute.begin", "step")
         return count.step
@@ -182,6 +187,7 @@ class Steps(StepIterator):
 
     def _end(self) -> None:
         self._leave()
+        trace.reached("state", self)
         try:
             state: Packed | UsageError = self.take(is_readable=self._is_outermost).frozen()
         except UsageError as error:  # it counts only if there is another loop
@@ -259,6 +265,26 @@ class Steps(StepIterator):
             return self._state.checksums()
         except Exception:  # `take` says why
             return {}
+
+    def place(self) -> tuple[TaskId, str]:
+        """Return the task, and the step that comes next, for ``taskgraph check``."""
+        where = f"step {self.count.step}" + (f" of {self.count.label}" if self.count.label else "")
+        if self._task.steps_before != self.count.step or not self._is_outermost:
+            where += f" (line {self._line}, after {self._task.steps_before} outer steps)"
+        return self._task.id, f"{where}, the end" if self._is_over else where
+
+    def samples(self) -> Mapping[str, Sample]:
+        """Return each value of the state by its path."""
+        assert self._state is not None
+        wait_for_calls()
+        return {
+            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
+            for path, one in self._state.entries().items()
+        }
+
+    def copy(self) -> int:
+        """Copy the state, and return its size in bytes."""
+        return self.take(is_readable=True).frozen().nbytes
 
     def listing(self) -> str:
         """Return a table of what is kept."""

@@ -104,7 +104,7 @@ class LoopTask(Task):
         self.arguments = program.arguments if config.checkpoint is not None else None
         self._program = program
         self._seed = config.seed
-        self._rehearses = bool(config.rehearse)
+        self._rehearses, self._is_timed = bool(config.rehearse), config.check is None
         self._lists_state = bool(config.list_state) and task_id == 0
         self._has_warned = self._has_warned_of_state = False
         self._may_have_changed = False
@@ -269,7 +269,7 @@ class LoopTask(Task):
         self._ctx, self._epoch = ctx, epoch
         self._note_position(epoch)
         self._scheduler = ctx.messenger.shared(Scheduler)
-        self._scheduler.is_always_due = self._rehearses
+        self._scheduler.is_always_due, self._scheduler.is_timed = self._rehearses, self._is_timed
         self._scheduler.interrupt = self._program.interrupt
         self._scheduler.join(self, epoch)
         if self.id in ctx.messenger.last_tasks:

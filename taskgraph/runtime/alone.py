@@ -11,8 +11,10 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.protocol.placement import Layout, assign
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog, ResumePoint
+from taskgraph.runtime.checkpoints.check import CheckRecorder
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
 from taskgraph.runtime.checkpoints.single_process import SingleProcessCheckpoints
+from taskgraph.runtime.probes.checked import CheckedCheckpoints
 from taskgraph.runtime.probes.injection import refuse_in_one_process
 from taskgraph.runtime.rank.error_ending import ending_of_error
 from taskgraph.runtime.rank.observer import Observer
@@ -115,4 +117,6 @@ def _checkpoints(
 ) -> SingleProcessCheckpoints:
     config, run = definition.config, resume_point.run
     catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
+    if (recorder := CheckRecorder.of_next_job(config.check_plan, config.num_tasks)) is not None:
+        return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
     return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

@@ -7,17 +7,21 @@ other container of numbers and text; the objects within it have entries of their
 from __future__ import annotations
 
 import collections
+import pickle
 import types
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 from weakref import ProxyTypes
+
+import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.fingerprint import checksum, checksum_of_content
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, kind_of
+from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of
 from taskgraph.loop.state.origin import is_of_library
 
 MOST_ITEMS = 100
@@ -56,12 +60,15 @@ class Entry(NamedTuple):
         What another value must have in common with it to take its place, such as the shape of an array.
     kind
         How its content is restored in place. None: the entry has no content apart from its slot.
+    is_opaque
+        Whether the digest is that of a pickle.
     """
 
     slot: Slot
     digest: int
     form: str = ""
     kind: Kind | None = None
+    is_opaque: bool = False
 
 
 def entries_of(roots: Iterable[Slot], paths: Mapping[int, str]) -> dict[str, Entry]:
@@ -111,8 +118,8 @@ def _entry(slot: Slot, paths: Mapping[int, str]) -> tuple[Entry, list[Slot]]:
         return Entry(slot, 0, type(value).__name__), []
     try:
         kind = kind_of(value)
-        if kind is None:
-            return Entry(slot, OPAQUE.content(value), type(value).__name__), []
+        if kind is None or kind is REDUCED:
+            return Entry(slot, _digest_of_pickle(value), type(value).__name__, kind, is_opaque=True), []
         if kind is OBJECT:
             attributes = attributes_without_caches(value).items()
             return Entry(slot, 1, "object"), [Slot(f".{name}", one, value, name) for name, one in attributes]
@@ -125,6 +132,21 @@ def _entry(slot: Slot, paths: Mapping[int, str]) -> tuple[Entry, list[Slot]]:
         return Entry(slot, digest, _form(value), kind), inner
     except Exception:  # of a library outside of the function: a boundary says why an object cannot be kept
         return Entry(slot, 0, type(value).__name__), []
+
+
+def _digest_of_pickle(value: object) -> int:
+    """Return a checksum of a pickle that does not depend on which of its equal parts are the same object."""
+    found = xxhash.xxh3_64()
+    pickler = pickle.Pickler(types.SimpleNamespace(write=found.update), protocol=4)
+    pickler.fast = True
+    try:
+        if not is_data(value):
+            with warnings.catch_warnings(action="ignore"):
+                pickler.dump(value)
+            return found.intdigest()
+    except Exception:  # it refers to itself, or pickle refuses it
+        pass
+    return int(OPAQUE.content(value))
 
 
 def _is_in_place(value: object) -> bool:

@@ -180,13 +180,10 @@ class SingleProcessCheckpoints(NoSnapshots):
             The job was told to end, and has a checkpoint. What waits for the commit of this boundary, such as calls of
             `on_commit`, is part of the checkpoint, and left to the next run.
         """
-        ends = (
-            any(snapshot.exit_status != NO_END for snapshot in order.snapshots) or order.boundary == self._config.epochs
-        )
         with self._at_boundary:
             self._boundary = order.boundary
             self._wait_before_stop()
-            if ends:  # `close` writes the copy, after `exit` may have changed the original
+            if self._ends(order):  # `close` writes the copy, after `exit` may have changed the original
                 self._recent = None
                 self._last = self._copy_all(order, replicas, final=True)
                 return
@@ -195,6 +192,10 @@ class SingleProcessCheckpoints(NoSnapshots):
             if (ending := self._ending(order.boundary)) is not None:
                 self._closed.set()
                 raise JobEnded(ending)
+
+    def _ends(self, order: do.TakeSnapshot) -> bool:
+        """Return True if the job ends at this boundary."""
+        return order.boundary == self._config.epochs or any(one.exit_status != NO_END for one in order.snapshots)
 
     def note_calls(self, task: TaskId, calls_done: int) -> None:
         """Note that calls of `on_commit` have been made, if the recent copy contains them."""

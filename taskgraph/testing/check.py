@@ -1,0 +1,207 @@
+"""Find state that a checkpoint misses: run a program past one, resume it in fresh processes, and compare."""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from taskgraph.config import CheckPlan
+from taskgraph.errors import TaskgraphError
+from taskgraph.runtime.checkpoints.check import Sample
+
+_SHOWN_BYTES = 4000
+_END_S = 5.0
+
+
+class Record(NamedTuple):
+    """What the processes of one run have recorded (`taskgraph.runtime.checkpoints.check`).
+
+    Attributes
+    ----------
+    states
+        For each task and step, the samples by path.
+    sizes
+        For each task, the size of its state in bytes, and the seconds that it takes to copy.
+    """
+
+    has_checkpoint: bool
+    steps: int
+    unit: str
+    states: Mapping[int, Mapping[str, Mapping[str, Sample]]]
+    sizes: Mapping[int, tuple[int, float]]
+
+    @classmethod
+    def of(cls, files: Sequence[Mapping[str, Any]]) -> Record:
+        """Join what several processes have written."""
+        states = {
+            int(task): {where: {path: Sample(*one) for path, one in state.items()} for where, state in steps.items()}
+            for file in files
+            for task, steps in file["records"].items()
+        }
+        sizes = {int(task): tuple(size) for file in files for task, size in file["sizes"].items()}
+        steps = max(file["steps"] for file in files)
+        return cls(all(file["has_checkpoint"] for file in files), steps, files[0]["unit"], states, sizes)
+
+
+class Difference(NamedTuple):
+    """The first step at which a path of a task differs between two runs, and its samples. None: it is missing."""
+
+    number: int
+    where: str
+    task: int
+    path: str
+    first: Sample | None
+    second: Sample | None
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether only the pickles of the values are known to differ."""
+        return all(one is not None and one.is_opaque for one in (self.first, self.second))
+
+
+def differences(first: Record, second: Record, ignore: Sequence[str] = ()) -> list[Difference]:
+    """Return where each path begins to differ between two runs, the earliest first."""
+    found: dict[tuple[int, str], Difference] = {}
+    for task, steps in first.states.items():
+        others = second.states.get(task, {})
+        common = [where for where in steps if where in others]
+        for number, where in enumerate(common):
+            for path in _differing(steps[where], others[where], ignore):
+                one = Difference(number, where, task, path, steps[where].get(path), others[where].get(path))
+                found.setdefault((task, path), one)
+    return sorted(found.values(), key=lambda one: (one.number, one.task))
+
+
+def _differing(one: Mapping[str, Sample], other: Mapping[str, Sample], ignore: Sequence[str]) -> Iterator[str]:
+    for path in {**one, **other}:
+        digests = {run[path].digest if path in run else "missing" for run in (one, other)}
+        is_same = len(digests) == 1 or None in digests
+        if not is_same and not any(_is_within(path.removeprefix("global "), pattern) for pattern in ignore):
+            yield path
+
+
+def _is_within(path: str, pattern: str) -> bool:
+    return fnmatch.fnmatchcase(path, pattern) or (f"{path}.").startswith((f"{pattern}.", f"{pattern}["))
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """The outcome of a check.
+
+    Attributes
+    ----------
+    first
+        The record of the run without a resume.
+    lost
+        What differs after each resume in the same way.
+    unrepeatable
+        What differs between two resumes too.
+    at_once
+        What differs right after the resume. That does no harm by itself, and may be the cause of the others.
+    """
+
+    first: Record
+    lost: Sequence[Difference] = ()
+    unrepeatable: Sequence[Difference] = ()
+    at_once: Sequence[Difference] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Check:
+    """Checks one program.
+
+    Attributes
+    ----------
+    command
+        Starts the program.
+    plan
+        That of the first run. Its directory is empty.
+    ignore
+        Paths that may differ, or patterns of them.
+    """
+
+    command: Sequence[str]
+    plan: CheckPlan
+    timeout_s: float
+    ignore: Sequence[str] = ()
+    environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
+
+    def run(self) -> Findings:
+        """Run the program two or three times. One that is too short for the plan runs once more, with fewer steps.
+
+        Raises
+        ------
+        TaskgraphError
+            The program fails, starts no job, or has no boundary.
+        """
+        first = self._record(0)
+        if not first.has_checkpoint:
+            steps = min(self.plan.steps, first.steps) // 2
+            if not steps:
+                raise TaskgraphError(
+                    f"the program has no state to check: it ends before a boundary, after {first.steps} {first.unit}s. "
+                    "A loop over range is not protected"
+                )
+            directory = Path(self.plan.directory, "shorter")
+            directory.mkdir()
+            return replace(self, plan=self.plan._replace(steps=steps, directory=str(directory))).run()
+        resumed = self._record(1)
+        found = differences(first, resumed, self.ignore)
+        at_once, later = [one for one in found if not one.number], [one for one in found if one.number]
+        later += _other_steps(first, resumed)
+        if not later:
+            return Findings(first, at_once=at_once)
+        random = {(one.task, one.path) for one in differences(resumed, self._record(2), self.ignore)}
+        lost = [one for one in later if (one.task, one.path) not in random]
+        return Findings(first, lost, [one for one in later if (one.task, one.path) in random], at_once)
+
+    def _record(self, run: int) -> Record:
+        directory = Path(self.plan.directory)
+        output = directory / f"{run}.output"
+        status = self._execute(self.plan._replace(run=run), output)
+        files = sorted(directory.glob(f"{run}.*.json"))
+        if status == 0 and files:
+            return Record.of([json.loads(file.read_text(encoding="utf-8")) for file in files])
+        what = "the resumed program" if run else "the program"
+        how = f"has not started job {self.plan.job}" if status == 0 else f"has failed with status {status}"
+        if status is None:
+            how = f"has not done its steps within {self.timeout_s:g} s: give fewer --steps, or a --timeout"
+        printed = output.read_bytes()[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
+        raise TaskgraphError(f"{what} {how}" + (f". It printed:\n{printed}" if printed else ""))
+
+    def _execute(self, plan: CheckPlan, output: Path) -> int | None:
+        """Run the program, and end all that it has started. Return its status, or None if it takes too long."""
+        environ = {"PYTHONHASHSEED": "0", **self.environ, "TASKGRAPH_CHECK": plan.encode()}
+        with output.open("wb") as file:
+            process = subprocess.Popen(
+                self.command, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
+            )
+        try:
+            return process.wait(self.timeout_s)
+        except subprocess.TimeoutExpired:
+            return None
+        finally:
+            process.send_signal(signal.SIGINT)  # lets a launcher end its ranks
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_END_S)
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+
+def _other_steps(first: Record, resumed: Record) -> list[Difference]:
+    """Return a difference for each task whose loop ends elsewhere after the resume."""
+    ends = {task: (list(steps)[-1], list(resumed.states.get(task, [""]))[-1]) for task, steps in first.states.items()}
+    return [
+        Difference(len(first.states[task]), "the end", task, "the last step", Sample(0, one), Sample(1, other))
+        for task, (one, other) in ends.items()
+        if one != other and other and one.endswith("the end") and other.endswith("the end")
+    ]
