@@ -11,7 +11,6 @@ import numpy as np
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-import taskgraph as tg
 from taskgraph.loop.state import generators
 
 DRAWS = {
@@ -51,24 +50,6 @@ def test_tasks_that_take_turns_draw_the_numbers_that_each_would_draw_alone(turns
         states[whose] = generators.take()
     generators.put_back(before)
     assert together == alone
-
-
-def test_functions_compiled_by_numba_draw_the_same_numbers_again():
-    import numba
-
-    @numba.njit
-    def throw():
-        return np.random.normal() + random.random()
-
-    def main(comm):
-        found = [throw()]
-        for _ in comm.steps(5):
-            found.append(throw())
-        return comm.gather(found)
-
-    first, second = tg.run(main, tasks=2, progress="off")
-    assert first[0] != second[0]
-    assert tg.run(main, tasks=2, progress="off", rehearse=1) == [first, second]
 
 
 SCRIPT = """

@@ -11,21 +11,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-import mpmath
 import numpy as np
 import pytest
-import rustworkx
-import shapely
-import sympy
 
 import taskgraph as tg
 from taskgraph.loop.state.libraries.compiled import pointed_at
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "in_libraries.py"
-STEPS = [
-    "variables", "containers", "of_thread", "classes", "settings", "returned_objects", "new_attributes", "options",
-    "late_import", "static_variables", "late_static_variables", "generators_of_c", "through_helpers", "flag",
-]  # fmt: skip
+IN_C = ["static_variables", "late_static_variables", "generators_of_c"]
+STEPS = [*IN_C, *sorted(path.stem for path in Path(__file__).parent.glob("corpus/within_libraries/*.py"))]
 
 COUNTER = "int total_error; int count(void) { static int calls; return total_error += ++calls; }"
 OTHERS = """
@@ -71,7 +65,7 @@ def in_one_process(env, *arguments, status=0):
     return done
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", IN_C)
 def test_tasks_that_share_a_process_and_restart_before_each_step_find_what_a_plain_loop_finds(env, step):
     done = in_one_process(env | {"TASKGRAPH_REHEARSE": "1"}, "2", step)
     assert (done.stdout, done.stderr) == (2 * in_one_process(env, "plain", step).stdout, "")
@@ -125,70 +119,6 @@ def test_pairs_of_integers_are_no_pointers():
         assert not pointed_at(np.arange(first, 100_000, dtype=np.int32).view(np.uint8))
 
 
-@pytest.fixture
-def stateful(monkeypatch):
-    monkeypatch.syspath_prepend(PROGRAM.with_name("site-packages"))
-    return importlib.import_module("stateful")
-
-
-def test_objects_of_a_library_are_kept_although_pickle_would_change_or_refuse_them(stateful):
-    def program(comm):
-        constant, made = stateful.Constant(), []
-        for step in comm.steps(3):
-            made.append(
-                (stateful.Query(), stateful.Fraction(1, step), stateful.Time(step), stateful.individual([step]))
-            )
-        query, fraction, time, individual = made[1]
-        return query.has_limit(), fraction.under, time.day, list(individual), constant.__getstate__()
-
-    assert tg.run(program, progress="off", rehearse=1) == (False, 1, 1, [1], 3.14)
-
-
-def test_an_expression_of_sympy_keeps_its_form_and_a_geometry_its_precision():
-    def program(comm):
-        made = []
-        for _ in comm.steps(2):
-            made.append((sympy.factor(2 * sympy.Symbol("x") + 2), shapely.set_precision(shapely.box(0, 0, 2, 2), 0.5)))
-        return str(made[0][0]), made[0][0] == made[1][0], shapely.get_precision(made[0][1])
-
-    assert tg.run(program, progress="off", rehearse=1) == ("2*(x + 1)", True, 0.5)
-
-
-def test_each_task_has_its_own_precision_of_mpmath():
-    def program(comm):
-        mpmath.mp.dps, total = 20 + comm.rank, mpmath.matrix([[0]])
-        for _ in comm.steps(3):
-            comm.barrier()
-            total = total + mpmath.pi + mpmath.zeta(3)
-        return comm.gather(str(total[0]))
-
-    with mpmath.workdps(15):
-        assert tg.run(program, tasks=2, progress="off", rehearse=1) == [
-            "13.030948670248162572",
-            "13.0309486702481625716",
-        ]
-
-
-def test_a_masked_array_that_was_received_is_kept():
-    def program(comm):
-        field = np.ma.masked_less(np.arange(1000.0), 999)
-        for _ in comm.steps(3):
-            field = comm.bcast(field + 1)
-        return field.sum()
-
-    assert tg.run(program, tasks=2, progress="off", rehearse=1) == 1002
-
-
-def test_a_compiled_object_is_not_filled_a_second_time():
-    def program(comm):
-        graph = rustworkx.generators.path_graph(10)
-        for step in comm.steps(3):
-            graph.add_node(step)
-        return graph.num_nodes(), graph.num_edges()
-
-    assert tg.run(program, progress="off", rehearse=1) == (13, 9)
-
-
 @pytest.mark.filterwarnings("ignore:numpy.ndarray size changed")
 @pytest.mark.parametrize("mode", ["w", "a"])
 def test_a_file_of_netcdf_that_is_made_before_the_loop_keeps_what_the_steps_add(tmp_path, mode):
@@ -215,6 +145,12 @@ def test_a_file_that_a_thread_of_asyncio_makes_before_the_loop_is_not_emptied(tm
 
     tg.run(program, progress="off", rehearse=1)
     assert (tmp_path / "log").read_text() == "header 0 1 2"
+
+
+@pytest.fixture
+def stateful(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parent / "corpus" / "site-packages")
+    return importlib.import_module("stateful")
 
 
 def test_what_only_the_constructor_of_an_object_could_restore_is_named(stateful):

@@ -8,63 +8,21 @@ import functools
 import gc
 import hashlib
 import importlib
-import io
 import json
-import logging
 import os
 import sqlite3
 import sys
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
 
 import numpy as np
-import outside
 import pytest
 from contourpy import contour_generator
 
 import taskgraph as tg
 from taskgraph.loop import scheduler
 from taskgraph.loop.state.origin import is_of_program
-
-outside.plt.close(outside.CURVES)  # or the tasks of all tests would have this figure
-
-
-@pytest.fixture(autouse=True)
-def closes_the_figure():
-    yield
-    outside.plt.close(outside.CURVES)
-
-
-class Plain:
-    """Runs a program as an ordinary loop in one process."""
-
-    rank, size, steps = 0, 1, staticmethod(range)
-
-    def barrier(self):
-        pass
-
-    def allreduce(self, value):
-        return value
-
-
-def in_a_plain_loop(name):
-    with decimal.localcontext():
-        return getattr(outside, name)(Plain())
-
-
-def gathered(comm, name):
-    return comm.gather(getattr(outside, name)(comm))
-
-
-@pytest.mark.parametrize("rehearse", [0, 1])
-@pytest.mark.parametrize("name", [program.__name__ for program in outside.PROGRAMS])
-def test_each_task_has_its_own_values(name, rehearse):
-    importlib.reload(outside)
-    alone = copy_context().run(in_a_plain_loop, name)
-    importlib.reload(outside)
-    assert tg.run(gathered, args=(name,), tasks=3, progress="off", rehearse=rehearse) == [alone] * 3
 
 
 def works_in_its_own_directory(comm):
@@ -83,31 +41,6 @@ def test_a_task_may_go_to_another_directory_and_back_in_each_step(tmp_path, monk
     monkeypatch.chdir(tmp_path)
     found = tg.run(works_in_its_own_directory, tasks=3, progress="off")
     assert found == [[True, f"work{rank}"] * 4 for rank in range(3)]
-
-
-class Config:
-    rank = 0
-
-
-def asks_other_threads(comm):
-    global counter
-    Config.rank = counter = comm.rank
-    total = 0
-    with ThreadPoolExecutor(1) as pool:
-        for _ in comm.steps(5):
-            call = pool.submit(lambda: (time.sleep(0.002), counter)[1])
-            comm.barrier()
-            total += call.result() + cached_rank()
-    return comm.gather(total)
-
-
-@functools.cache
-def cached_rank():
-    return Config.rank
-
-
-def test_the_threads_of_a_task_find_its_variables():
-    assert tg.run(asks_other_threads, tasks=3, progress="off") == [0, 10, 20]
 
 
 COUNT = "calls = 0\ndef count():\n    global calls\n    calls += 1\n    return calls\n"
@@ -237,10 +170,18 @@ def test_the_variables_around_the_function_belong_to_each_task():
     assert tg.run(closed_over(), tasks=3, progress="off", rehearse=1) == [[*range(5)]] * 3
 
 
+count = 0
+
+
+def adds_to_a_global(comm):
+    global count
+    for step in comm.steps(7):
+        count += step + comm.rank
+
+
 def test_the_program_finds_the_values_of_its_first_task_after_the_job():
-    importlib.reload(outside)
-    tg.run(outside.assigns, tasks=3, progress="off")
-    assert outside.count == sum(range(outside.STEPS))
+    tg.run(adds_to_a_global, tasks=3, progress="off")
+    assert count == sum(range(7))
 
 
 def prints_on_one_task(comm):
@@ -350,45 +291,3 @@ def test_what_a_module_does_when_it_is_imported_happens_for_each_task_that_impor
     assert found == [([0] * (2 + rank) + [1] * (4 - rank), 8) for rank in range(3)]
     plugins.clear()
     plugins["first"] = 1
-
-
-def logs(comm):
-    lines = io.StringIO()
-    for log in (logging.getLogger("made.before"), logging.getLogger("made.by.each.task")):
-        log.addHandler(logging.StreamHandler(lines))
-    for step in comm.steps(3):
-        comm.barrier()
-        log.warning("%d", step)
-        logging.getLogger("made.before").warning("%d", step)
-    return comm.gather(lines.getvalue().split())
-
-
-@pytest.mark.parametrize("rehearse", [0, 1])
-def test_each_task_has_its_own_handlers_of_logs(rehearse):
-    logging.getLogger("made.before")
-    assert tg.run(logs, tasks=3, progress="off", rehearse=rehearse) == [["0", "0", "1", "1", "2", "2"]] * 3
-    for name in ("made.before", "made.by.each.task"):
-        logging.getLogger(name).handlers.clear()
-
-
-number = None
-
-
-@functools.cache
-def first_cell(cells):
-    return cells * number
-
-
-def fills_a_cache(comm):
-    global number
-    number, total = comm.rank, 0
-    for step in comm.steps(5):
-        total += first_cell(step)
-        comm.barrier()
-    return comm.gather(total)
-
-
-@pytest.mark.parametrize("rehearse", [0, 1])
-def test_a_function_with_a_cache_may_read_a_variable_of_its_task(rehearse):
-    assert tg.run(fills_a_cache, tasks=3, progress="off", rehearse=rehearse) == [0, 10, 20]
-    first_cell.cache_clear()

@@ -3,42 +3,29 @@
 The arguments are ``plain`` or a number of tasks, and the names of steps. The program prints what these have returned.
 """
 
-import builtins
-import csv
 import ctypes
-import json
-import locale
 import os
 import sys
 import time
-import warnings
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).with_name("site-packages")))
+sys.path.append(str(Path(__file__).parents[1] / "loop/corpus/site-packages"))
+sys.path.append(str(Path(__file__).parents[1] / "loop/corpus/within_libraries"))
 
-import numpy as np
 import stateful
-from stateful import count_in_closure
+from classes import classes  # noqa: F401
+from containers import containers  # noqa: F401
+from flag import flag  # noqa: F401
+from late_import import late_import  # noqa: F401
+from new_attributes import new_attributes  # noqa: F401
+from of_thread import of_thread  # noqa: F401
+from options import options  # noqa: F401
+from returned_objects import returned_objects  # noqa: F401
+from settings import settings  # noqa: F401
+from through_helpers import through_helpers  # noqa: F401
+from variables import variables  # noqa: F401
 
 import taskgraph as tg
-
-
-def variables(step):
-    return stateful.count(), stateful.count_elsewhere(), stateful.count_in_default(), count_in_closure()
-
-
-def containers(step):
-    stateful.register(f"plugin {step % 7}", step)
-    return stateful.record(step), stateful.plugins(), stateful.draw()
-
-
-def through_helpers(step):
-    return stateful.make("particle")
-
-
-def flag(step):
-    stateful.initialize()
-    return np.random.rand()
 
 
 def generator(step):
@@ -47,51 +34,6 @@ def generator(step):
 
 def generator_in_cache(step):
     return stateful.draw_from_cache()
-
-
-def of_thread(step):
-    return stateful.count_in_thread()
-
-
-def classes(step):
-    return stateful.Agent().number
-
-
-def settings(step):
-    if step == 1:
-        stateful.settings.double()
-        stateful.settings.nested["depth"][0] += 10
-        stateful.level += 100
-    return stateful.scaled(step)
-
-
-def returned_objects(step):
-    return stateful.default_clock().tick(), stateful.the_clock().tick(), stateful.square(step)
-
-
-def new_attributes(step):
-    np.calls = getattr(np, "calls", 0) + 1
-    builtins.calls = getattr(builtins, "calls", 0) + 2
-    json.JSONEncoder.item_separator += " " * (step == 1)
-    return np.calls, builtins.calls, json.JSONEncoder().encode([1, 2])
-
-
-def options(step):
-    if step == 1:
-        sys.setrecursionlimit(sys.getrecursionlimit() + 1)
-        csv.field_size_limit(csv.field_size_limit() + 1)
-        locale.setlocale(locale.LC_NUMERIC, "C.UTF-8")
-        warnings.filterwarnings("error", "of the program")
-    is_filtered = any(one[1] and one[1].pattern == "of the program" for one in warnings.filters)
-    return sys.getrecursionlimit(), csv.field_size_limit(), locale.setlocale(locale.LC_NUMERIC), is_filtered
-
-
-def late_import(step):
-    if step:
-        import stateful_plugin
-
-        return stateful_plugin.count()
-    return None
 
 
 def connection(step):

@@ -1,0 +1,32 @@
+import sys
+from pathlib import Path
+
+import taskgraph as tg
+
+sys.path.append(str(Path(__file__).parents[1] / "site-packages"))
+
+import stateful
+
+TASKS = 2
+LIKE_A_PLAIN_LOOP = True
+
+
+def settings(step):
+    if step == 1:
+        stateful.settings.double()
+        stateful.settings.nested["depth"][0] += 10
+        stateful.level += 100
+    return stateful.scaled(step)
+
+
+def main(comm):
+    found = []
+    for step in comm.steps(8):
+        found.append(settings(step))
+        comm.barrier()
+    return comm.gather(found)
+
+
+if __name__ == "__main__":
+    result = tg.run(main, tasks=TASKS)
+    print(result)

@@ -1,0 +1,116 @@
+"""Each program in `corpus` returns the same when it runs through, is rehearsed, or resumes in another process."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from fork_server import ForkServer
+
+from taskgraph.protocol.ending import STOPPED_EARLY
+
+CORPUS = Path(__file__).with_name("corpus")
+PROGRAMS = sorted(path for path in CORPUS.glob("*/*.py") if path.parent.name != "site-packages")
+EACH_PROGRAM = pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+
+IMPORTED = {
+    r"\btorch\b": ("torch", "torch._dynamo"),  # optimizers import the second
+    r"\b(pandas|scipy|sklearn|matplotlib)\b": ("pandas", "sklearn.linear_model", "matplotlib.pyplot"),
+}
+"""What is imported beforehand for a program that matches a pattern. The others find only NumPy."""
+
+NOT_REHEARSED = {"first_hook_of_a_global_tensor": "the handle of a removed hook is said to differ after a restart"}
+NOT_RESUMED = {
+    "a_model_without_shapes_and_a_new_optimizer": "the first optimizer wraps Adam.step; a new process has made none",
+    "leave_in_different_steps": "task 0 leaves its loop in the first step, and no boundary comes after that",
+}
+"""Known faults, by program. The test fails if one of them is mended and still listed."""
+
+
+def expect_failure(request, program, known):
+    """Let the rest of the test fail if the program is listed."""
+    if program.stem in known:
+        request.applymarker(pytest.mark.xfail(reason=known[program.stem], strict=True))
+
+
+@pytest.fixture(scope="module")
+def started():
+    servers = {}
+    yield servers
+    for server in itertools.chain(*servers.values()):
+        server.close()
+
+
+@pytest.fixture
+def servers(started, program):
+    """Return two servers, so that a program resumes with other addresses and hashes than it was stopped with."""
+    text = program.read_text(encoding="utf-8")
+    libraries = next((names for pattern, names in IMPORTED.items() if re.search(pattern, text)), ())
+    if libraries not in started:
+        started[libraries] = [ForkServer(libraries, seed) for seed in (1, 2)]
+    return started[libraries]
+
+
+def whole_run(server, program, folder, **options):
+    """Return the result of a run that ends well, and warns of nothing."""
+    run = server.run(program, folder, **options)
+    assert (run.status, re.sub(r"\d+ % of the time goes into .*\n", "", run.stderr)) == (0, ""), run.stderr
+    assert run.expected in {None, run.result}
+    return run.result
+
+
+def resumed_run(servers, program, folder, boundaries, **options):
+    """Stop a program with a checkpoint, resume it and return its result. None: it has too few steps to stop there."""
+    kept = {"name": "corpus", "checkpoint": folder / f"after {boundaries}"}
+    stopped = servers[0].run(program, folder, stop_after=boundaries, **kept, **options)
+    if stopped.status == 0:
+        return None
+    assert stopped.status == STOPPED_EARLY, stopped.stderr
+    resumed = servers[1].run(program, folder, resume="require", **kept)
+    assert resumed.status == 0, resumed.stderr
+    assert len(resumed.stderr.splitlines()) == 1, resumed.stderr  # it says where it goes on, and warns of nothing
+    return resumed.result
+
+
+@EACH_PROGRAM
+def test_it_is_kept(request, servers, program, tmp_path):
+    plain = whole_run(servers[0], program, tmp_path)
+    expect_failure(request, program, NOT_REHEARSED)
+    assert whole_run(servers[0], program, tmp_path, rehearse=1) == plain
+    expect_failure(request, program, NOT_RESUMED)
+    resumed = (resumed_run(servers, program, tmp_path, boundaries) for boundaries in (1, 0))
+    assert next(filter(None, resumed), "it cannot be stopped") == plain
+
+    text = program.read_text(encoding="utf-8")
+    if "\nLIKE_A_PLAIN_LOOP = True\n" in text:
+        ranks = range(int(re.search(r"^TASKS = (\d+)", text, re.MULTILINE)[1]))
+        alone = [whole_run(servers[0], program, tmp_path, as_rank=rank) for rank in ranks]
+        assert plain == f"[{', '.join(alone)}]"
+
+
+@pytest.mark.soak
+@EACH_PROGRAM
+def test_it_resumes_from_each_of_its_first_steps(request, servers, program, tmp_path):
+    expect_failure(request, program, NOT_REHEARSED | NOT_RESUMED)
+    resumed = (resumed_run(servers, program, tmp_path, steps, rehearse=1) for steps in range(12))
+    assert set(itertools.takewhile(bool, resumed)) == {whole_run(servers[0], program, tmp_path)}
+
+
+def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
+    program = tmp_path / "program.py"
+    program.write_text(
+        "import os\n"
+        "import taskgraph as tg\n"
+        "def main(comm):\n"
+        "    pids = set()\n"
+        "    for step in comm.steps(9):\n"
+        "        pids.add(os.getpid())\n"
+        "    return len(pids)\n"
+        "result = tg.run(main)\n"
+    )
+    with closing(ForkServer((), 1)) as server:
+        assert whole_run(server, program, tmp_path) == "1"
+        assert resumed_run([server, server], program, tmp_path, 2) == "2"
