@@ -1,11 +1,12 @@
 # make demo   set up .venv, then run an example on 8 processes and kill one of them
 # make test   set up .venv, then pass the checks and the tests
 # make build  set up .venv and compile; done by both of the above, and quick when nothing changed
-# make torch-test    install PyTorch, and test what needs it
+# make soak-test     the long series of tests, which `make test` leaves out
+# make torch-test    of both kinds, only the tests with PyTorch
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make clean  remove what was made here
 #
-# JOBS=3 runs the files of tests three at a time, which takes half as long where nothing else computes.
+# JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest.
 # PYTHON names the Python to use, MPICC the MPI to compile against. Where no MPI is installed, .venv gets PyPI's Open MPI,
 # and where no etcd is, the one of the system's packages or of conda-forge.
 
@@ -22,10 +23,14 @@ unexport PYTHONDONTWRITEBYTECODE
 NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd)
 RECIPE := pyproject.toml setup.py $(wildcard buildsystem/*)
 
-# PyTorch for the CPU alone (2.13.0+cpu) is newer than 2.13.0 to pip, which takes it where it finds it.
-TORCH := torch==2.13.*
+# PyTorch for the CPU alone (2.13.0+cpu) matches this too, and pip prefers it where it finds it.
+TORCH := torch==2.13.0
 
-.PHONY: build demo test lint types tests torch-test cluster-test clean
+# One more than two cores, because many tests wait for a lease or a launcher.
+JOBS := 3
+PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
+
+.PHONY: build demo test lint types tests soak-test torch-test cluster-test clean
 
 build: $(VENV)/.compiled
 
@@ -43,12 +48,14 @@ types: build
 	mypy
 	python buildsystem/check_stubs.py
 
-tests: build
-	python -m pytest -W error $(if $(JOBS),-n $(JOBS) --dist loadfile)
+tests: build $(VENV)/.torch
+	$(PYTEST)
 
-torch-test: build
-	pip install --quiet '$(TORCH)'
-	python -m pytest -W error tests/test_examples.py tests/loop/test_loop_torch.py -k 'train or torch'
+soak-test: build $(VENV)/.torch
+	$(PYTEST) -m soak
+
+torch-test: build $(VENV)/.torch
+	$(PYTEST) -m '' -k 'train or torch or tensors'
 
 cluster-test: build
 	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
@@ -73,6 +80,11 @@ $(VENV)/.installed: $(VENV)/.made $(RECIPE)
 	pip install --quiet wheel -r $(VENV)/build-requires.txt $$mpi; \
 	pip install --quiet --no-build-isolation --editable ".[$$extras]"
 	@touch $@ $(VENV)/.compiled
+
+# Only tests need PyTorch, so `make demo` does not wait for it.
+$(VENV)/.torch: $(VENV)/.installed
+	pip install --quiet '$(TORCH)'
+	@touch $@
 
 # The extension, where only its sources changed: the installation compiles it too
 $(VENV)/.compiled: $(VENV)/.installed $(NATIVE)

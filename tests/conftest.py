@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -12,6 +14,18 @@ from taskgraph.testing import spmd
 
 settings.register_profile("no time limits", deadline=None)  # a busy machine is no failure
 settings.load_profile("no time limits")
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # the idle threads of libraries would spin while other tests wait
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark as ``soak`` the cases that ``soak_except`` does not name."""
+    seen: Counter[object] = Counter()
+    for item in items:
+        if marker := item.get_closest_marker("soak_except"):
+            if seen[item.function] not in marker.args:
+                item.add_marker(pytest.mark.soak)
+            seen[item.function] += 1
 
 
 class Jobs:

@@ -123,20 +123,27 @@ def test_the_mismatch_is_a_usage_error():
 
 
 @pytest.fixture(scope="module")
-def distributions(tmp_path_factory):
-    """Make a source distribution, and a wheel from that alone."""
+def archive(tmp_path_factory):
+    """Make a source distribution."""
     place = tmp_path_factory.mktemp("dist")
     source = place / "tree"
     leave = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__")
     shutil.copytree(ROOT, source, ignore=leave)
     _build(source, "sdist", place)
-    (archive,) = place.glob("*.tar.gz")
+    (made,) = place.glob("*.tar.gz")
+    return made
+
+
+@pytest.fixture(scope="module")
+def wheel_file(archive):
+    """Make a wheel from the source distribution alone. This compiles all modules once more."""
+    place = archive.parent
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # not in 3.11.2, asked for by 3.12
         tar.extractall(place)
     _build(place / archive.name.removesuffix(".tar.gz"), "wheel", place)
     (wheel,) = place.glob("*.whl")
-    return archive, wheel
+    return wheel
 
 
 def _build(source: Path, kind: str, to: Path) -> None:
@@ -147,8 +154,8 @@ def _build(source: Path, kind: str, to: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_them(distributions):
-    with tarfile.open(distributions[0]) as tar:
+def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_them(archive):
+    with tarfile.open(archive) as tar:
         names = {name.partition("/")[2] for name in tar.getnames()}
     wanted = {"LICENSE", "CHANGELOG.md", "Makefile", "setup.py", "buildsystem/backend.py", "buildsystem/find-python.sh"}
     native = {f"taskgraph/_native/{path.name}" for path in (ROOT / "taskgraph/_native").glob("*.p*") if path.is_file()}
@@ -156,12 +163,13 @@ def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_t
     assert not [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
 
 
-def test_a_wheel_holds_the_modules_their_stubs_and_the_record(distributions):
-    with zipfile.ZipFile(distributions[1]) as wheel:
+@pytest.mark.soak
+def test_a_wheel_holds_the_modules_their_stubs_and_the_record(archive, wheel_file):
+    with zipfile.ZipFile(wheel_file) as wheel:
         names = set(wheel.namelist())
         built = json.loads(wheel.read("taskgraph/_native/built_with.json"))
     assert built["name"] == mpi_version.built_with().name
-    with tarfile.open(distributions[0]) as tar:
+    with tarfile.open(archive) as tar:
         sources = {name.partition("/")[2] for name in tar.getnames() if "/taskgraph/" in name}
     assert {name for name in sources if name.endswith((".py", ".pyi", ".pxd", ".typed"))} <= names
     for source in (name.removesuffix(".pyx") for name in sources if name.endswith(".pyx")):
@@ -169,8 +177,9 @@ def test_a_wheel_holds_the_modules_their_stubs_and_the_record(distributions):
     assert not [name for name in names if name.endswith(".c") or not name.startswith("taskgraph")]
 
 
-def test_the_modules_carry_no_search_path_of_the_machine_that_built_them(distributions):
-    with zipfile.ZipFile(distributions[1]) as wheel:
+@pytest.mark.soak
+def test_the_modules_carry_no_search_path_of_the_machine_that_built_them(wheel_file):
+    with zipfile.ZipFile(wheel_file) as wheel:
         for name in wheel.namelist():
             if name.endswith(".so"):
                 assert str(Path(sys.prefix, "lib")).encode() + b"\0" not in wheel.read(name), name

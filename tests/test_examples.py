@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tempfile
 from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -20,8 +19,6 @@ EXAMPLES = ROOT / "examples"
 PROGRAMS = ROOT / "tests" / "programs"
 
 LOOPS = ["als", "digits", "heat", "kmeans", "wordcount"]
-needs_torch = pytest.mark.skipif(find_spec("torch") is None, reason="make torch-test installs PyTorch")
-EACH_LOOP = pytest.mark.parametrize("name", [*LOOPS, pytest.param("train", marks=needs_torch)])
 
 
 def in_one_process(script: Path, *arguments: object) -> str:
@@ -52,10 +49,15 @@ def test_every_example_is_run_here():
     assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, "train", "regression"}
 
 
-@EACH_LOOP
-def test_an_example_is_no_longer_than_its_twin_in_mpi4py_and_prints_the_same(name):
+@pytest.mark.parametrize("name", [*LOOPS, "train"])
+def test_an_example_is_no_longer_than_its_twin_in_mpi4py(name):
+    assert lines(EXAMPLES / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")
+
+
+@pytest.mark.soak_except(2, 5)
+@pytest.mark.parametrize("name", [*LOOPS, "train"])
+def test_an_example_prints_the_same_as_its_twin_in_mpi4py(name):
     example, twin = EXAMPLES / f"{name}.py", EXAMPLES / "mpi4py" / f"{name}.py"
-    assert lines(example) <= lines(twin)
     printed = under_mpirun(example, ranks=3, ulfm=True)
     assert re.fullmatch(rf"{name}: .+\n", printed)
     assert printed == under_mpirun(twin, ranks=2)
@@ -66,7 +68,8 @@ def in_one(*loops: str) -> str:
     return in_one_process(PROGRAMS / "examples.py", *(EXAMPLES / f"{name}.py" for name in loops))
 
 
-@pytest.mark.parametrize("loops", [LOOPS, pytest.param(["train"], marks=needs_torch)], ids=["numpy", "torch"])
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("loops", [LOOPS, ["train"]], ids=["numpy", "torch"])
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8])
 def test_examples_compute_the_same_bits_on_any_number_of_ranks(loops, ranks):
     found = under_mpirun(PROGRAMS / "examples.py", *(EXAMPLES / f"{name}.py" for name in loops), ranks=ranks)

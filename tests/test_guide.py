@@ -54,11 +54,11 @@ def test_the_program_of_the_guide_to_graphs_prints_what_the_guide_shows(mpirun):
     assert done.stdout == first_block(GRAPHS, "console").splitlines(keepends=True)[-1], done
 
 
-def test_the_program_of_the_guide_to_loops_survives_restarts(mpirun):
-    program = first_block(LOOPS, "python")
-    once = mpirun.run(program, ranks=4)
-    restarted = mpirun.run(program, ranks=1, env={"TASKGRAPH_REHEARSE": "1"}, timeout_s=240)  # 1600 restarts
-    assert once.stdout == restarted.stdout == first_block(LOOPS, "console").partition("\n")[2], (once, restarted)
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("ranks", "env"), [(4, {}), (1, {"TASKGRAPH_REHEARSE": "1"})], ids=["once", "1600 restarts"])
+def test_the_program_of_the_guide_to_loops_prints_what_the_guide_shows(mpirun, ranks, env):
+    done = mpirun.run(first_block(LOOPS, "python"), ranks=ranks, env=env, timeout_s=240)
+    assert done.stdout == first_block(LOOPS, "console").partition("\n")[2], done
 
 
 def test_a_program_of_mpi4py_prints_the_same_after_the_changes_that_the_page_shows(mpirun):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from importlib.util import find_spec
 
 import pytest
 from click.testing import CliRunner
@@ -22,8 +21,6 @@ def expected(release: str, program: str) -> samples.Outcome:
     recorded = json.loads((samples.HERE / release / f"{program}.json").read_text())
     if program != "graph" and tuple(recorded["python"]) != sys.version_info[:2]:
         pytest.skip("the checkpoint of a loop contains code of the Python that wrote it")
-    if program == "tensors" and find_spec("torch") is None:
-        pytest.skip("PyTorch is not installed")
     return samples.Outcome(recorded["steps"], recorded["result"])
 
 
@@ -34,6 +31,7 @@ def test_a_checkpoint_of_a_release_is_resumed_to_the_same_bits(tmp_path, release
     assert samples.run(tmp_path, program) == right
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(("release", "program"), [("fb009ce", "graph"), ("6dfedbe", "messages")])
 def test_it_is_resumed_on_several_ranks_too(tmp_path, mpirun, release, program):
     right = expected(release, program)

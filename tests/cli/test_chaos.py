@@ -157,6 +157,7 @@ def test_of_a_driver_that_fails_at_once_the_last_lines_are_shown():
     assert "can't open file" in last and "drivr.py" in last, done
 
 
+@pytest.mark.soak
 def test_a_driver_survives_kills_of_ranks_and_hosts_with_the_same_result(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     hosts = {"TASKGRAPH_RANKS_PER_HOST": "2", "TASKGRAPH_BACKUPS": "1"}
@@ -228,6 +229,7 @@ def test_what_was_left_unprotected_is_found_in_state_lines_and_files_and_named(t
     assert "TASKGRAPH_FAULTS='kill rank=0 epoch=4'" in kept.read_text()
 
 
+@pytest.mark.soak
 def test_a_driver_that_does_something_else_each_time_is_told_so_once(tmp_path):
     launch = driver(tmp_path / "timed.py", "self.x[1, 2] = time.time()")
     done = chaos("--runs", 9, "--", *launch)

@@ -46,6 +46,7 @@ def test_a_job_whose_launcher_is_killed_goes_on_from_shared_memory_to_the_same_r
     assert second_resumed >= 38
 
 
+@pytest.mark.soak
 def test_where_any_death_ends_the_job_it_is_launched_again():
     with supervised([TASKS, EPOCHS, 20], options=["--with-ft", "no"]) as job:
         job.wait_for_line("epoch 20$")
@@ -56,6 +57,7 @@ def test_where_any_death_ends_the_job_it_is_launched_again():
     assert resumed(done.stderr)[0] >= 18
 
 
+@pytest.mark.soak
 def test_a_loop_program_has_a_task_for_each_rank_of_the_first_launch(tmp_path):
     program = tmp_path / "sizes.py"
     program.write_text(
@@ -89,6 +91,7 @@ def test_an_error_of_the_program_ends_the_job_and_is_told_once():
     assert "relaunch" not in done.stderr
 
 
+@pytest.mark.soak
 def test_three_relaunches_without_progress_end_the_job_with_the_reason():
     with supervised([2, 10, 0, "dies"], ranks=2, options=["--with-ft", "no"]) as job:
         done = job.finish(LIMIT_S)
@@ -145,6 +148,7 @@ def starts(tmp_path):
     return write
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("options", [["--with-ft", "no"], []], ids=["launcher", "supervisor"])
 def test_a_driver_of_which_one_rank_fails_while_the_others_start_is_not_launched_again(starts, options):
     """Without fault tolerance the launcher ends the other ranks, and otherwise the supervisor does."""
@@ -163,6 +167,7 @@ def stop_launcher_and_kill_ranks(job):
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.soak
 def test_a_job_of_which_a_rank_is_killed_while_the_others_start_is_launched_again(starts, tmp_path):
     may_start = tmp_path / "may start"
     driver = starts(f"while not os.path.exists({str(may_start)!r}): time.sleep(0.01)")
@@ -207,6 +212,7 @@ def to_group(job, number):
     os.killpg(job.pid, number)
 
 
+@pytest.mark.soak_except(0, 4)
 @pytest.mark.parametrize(
     ("number", "send"),
     [
@@ -226,6 +232,7 @@ def test_a_signal_ends_the_job_and_leaves_nothing(number, send):
     assert "launching it again" not in done.stderr
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("send", [to_supervisor, to_group])
 @pytest.mark.parametrize("fate", ["time.sleep(600)", "raise RuntimeError('no input')"])
 def test_a_signal_ends_a_job_whose_ranks_wait_for_one_that_does_not_start(starts, fate, send):
@@ -237,6 +244,7 @@ def test_a_signal_ends_a_job_whose_ranks_wait_for_one_that_does_not_start(starts
     assert done.status in ([143] if "sleep" in fate else [143, 1]), done  # the launcher may have seen to it before
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_job_with_checkpoints_gets_the_chance_to_write_one(tmp_path, number):
     with supervised([2, 10_000, 10], ranks=2, env={"TASKGRAPH_CHECKPOINT": str(tmp_path / "kept")}) as job:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from functools import cache
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.loop.grid import balanced
 from taskgraph.loop.requests import Request
+from taskgraph.testing import spmd
 
 REDUCTIONS = """
     import hashlib
@@ -39,15 +41,19 @@ REDUCTIONS = """
 """
 
 
-def test_reductions_have_the_same_bits_on_any_number_of_processes(mpirun):
-    done = {ranks: mpirun.run(REDUCTIONS, ranks=ranks) for ranks in (1, 2, 3, 4, 8)}
-    for ranks, on_each_host in ((4, 2), (8, 3)):
-        done[ranks, on_each_host] = mpirun.run(
-            REDUCTIONS, ranks=ranks, env={"TASKGRAPH_RANKS_PER_HOST": str(on_each_host)}
-        )
-    assert {job.status for job in done.values()} == {0}, done
-    found = {ranks: job.stdout for ranks, job in done.items()}
-    assert len(set(found.values())) == 1 and len(found[1].split()) == 2, found
+@cache
+def reductions_on_one_rank() -> str:
+    done = spmd.run(REDUCTIONS, ranks=1)
+    assert done.status == 0 and len(done.stdout.split()) == 2, done
+    return done.stdout
+
+
+@pytest.mark.soak_except(4)
+@pytest.mark.parametrize(("ranks", "on_each_host"), [(2, None), (3, None), (4, None), (8, None), (4, 2), (8, 3)])
+def test_reductions_have_the_same_bits_on_any_number_of_processes(mpirun, ranks, on_each_host):
+    env = {"TASKGRAPH_RANKS_PER_HOST": str(on_each_host)} if on_each_host else {}
+    done = mpirun.run(REDUCTIONS, ranks=ranks, env=env)
+    assert (done.status, done.stdout) == (0, reductions_on_one_rank()), done
 
 
 FIRST_MESSAGES = """
@@ -408,6 +414,7 @@ def many_synchronous_sends(comm):
     return found
 
 
+@pytest.mark.soak
 def test_two_ranks_may_owe_each_other_more_acknowledgments_than_may_be_on_the_way():
     assert tg.testing.run(many_synchronous_sends, ranks=2) == list(range(2000))
 

@@ -19,6 +19,7 @@ def of_mpi4py(ranks: int) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("tasks", "ranks", "options"),
     [

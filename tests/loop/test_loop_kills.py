@@ -176,6 +176,7 @@ def test_a_program_that_begins_anew_reads_its_own_restart_file_as_it_was(mpirun,
     assert "(40, 10)" in done.stdout, done
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("step", [0, 1])
 def test_a_program_that_begins_anew_does_not_find_what_it_has_made(mpirun, tmp_path, step):
     env = {"TASKGRAPH_FAULTS": f"kill rank=1 step={step}"}
@@ -184,6 +185,7 @@ def test_a_program_that_begins_anew_does_not_find_what_it_has_made(mpirun, tmp_p
     assert "run0-0" in done.stdout, done
 
 
+@pytest.mark.soak_except(0, 3)
 @pytest.mark.parametrize(
     ("program", "found"),
     [
@@ -228,6 +230,7 @@ IMPORTS_ALL = """
 """
 
 
+@pytest.mark.soak
 def test_a_script_may_import_all_of_numpy_and_report_at_its_exit(mpirun):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 step=50", "PYTHONHASHSEED": "random"}
     done = mpirun.run(IMPORTS_ALL, ranks=2, ulfm=True, env=env)
@@ -255,6 +258,7 @@ FARM = """
 """
 
 
+@pytest.mark.soak
 def test_a_master_and_workers_that_ask_for_jobs_do_not_lose_their_progress(mpirun):
     done = mpirun.run(FARM, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 step=280"})
     assert done.stdout == str(sum(range(300))), done

@@ -36,6 +36,7 @@ def differences(first, second):
     return play(transcript, second)
 
 
+@pytest.mark.soak
 @given(events, events)
 def test_a_task_that_does_the_same_again_and_goes_on_has_no_difference(first, later):
     assert not differences(first, copy.deepcopy(first) + later)
@@ -108,6 +109,7 @@ def survive(mpirun, tmp_path, name, step=5):
     return [line for line in done.stderr.splitlines() if WARNING in line]
 
 
+@pytest.mark.soak_except(0, 3)
 @pytest.mark.parametrize(
     ("name", "call"),
     [
@@ -124,6 +126,7 @@ def test_the_line_that_sends_another_value_after_a_death_is_named(mpirun, tmp_pa
     assert warnings and all("sends another value in line" in line and call in line for line in warnings)
 
 
+@pytest.mark.soak
 def test_so_it_is_before_the_first_boundary(mpirun, tmp_path):
     assert survive(mpirun, tmp_path, "allreduce", step=0)
 
@@ -133,6 +136,7 @@ def test_of_tasks_that_send_nothing_the_variable_is_named(mpirun, tmp_path):
     assert warnings and all("has another value in total in line" in line for line in warnings)
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("name", ["any_source", "border_of_halo", "addresses"])
 def test_what_no_run_defines_is_no_difference(mpirun, tmp_path, name):
     assert not survive(mpirun, tmp_path, name)

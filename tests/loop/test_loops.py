@@ -401,6 +401,7 @@ FARM = """
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_master_and_its_workers_go_on_where_they_were(mpirun, rank):
     """Workers wait for their next job at the start of a step, and never stop before one."""
@@ -527,6 +528,7 @@ RANKS = """
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("program", "name"), [("direct", "rank, which line 7"), ("computed", "SEED, which line 8")])
 def test_the_rank_of_a_process_is_refused_in_a_variable_at_module_level(mpirun, program, name):
     done = mpirun.run(RANKS, ranks=2, args=[program])
@@ -535,6 +537,7 @@ def test_the_rank_of_a_process_is_refused_in_a_variable_at_module_level(mpirun, 
     assert "depends on the rank of this process" in done.stderr
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("program", "found"), [("of_tasks", "10"), ("assigned", "7")])
 def test_what_all_processes_have_in_common_is_no_rank_nor_what_the_task_assigns(mpirun, program, found):
     assert found in mpirun.run(RANKS, ranks=1, args=[program]).stdout
@@ -618,6 +621,7 @@ STREAMS = """
 """
 
 
+@pytest.mark.soak
 def test_a_rank_dies_with_many_values_on_the_way_to_it(mpirun):
     """MPI never gets back the memory in which they are. Nor may it end the sender when one turns out to be sent."""
     killed = mpirun.run(STREAMS, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=30"})
@@ -640,6 +644,7 @@ DRAWS = """
 """
 
 
+@pytest.mark.soak
 def test_a_task_that_is_lost_before_its_first_snapshot_draws_the_same_random_numbers_again(mpirun):
     """Another process makes it again, in which tasks, and libraries, have drawn numbers."""
     faults = {"TASKGRAPH_FAULTS": "kill rank=1 step=0+ phase=compute.end"}
@@ -704,6 +709,7 @@ if tg.run(main, tasks=4, progress="off") is not None:
 """
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize("ranks", [1, 4])
 def test_a_ring_reaches_boundaries_although_its_tasks_are_at_different_steps(mpirun, ranks):
     """An attempt fails only until each task has begun the second loop, as the first one has another length for each."""
@@ -727,6 +733,7 @@ tg.run(main, tasks=2)
 """
 
 
+@pytest.mark.soak
 def test_after_a_failure_in_an_inner_loop_the_steps_of_the_outer_one_are_counted(mpirun):
     killed = mpirun.run(NESTED, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=12"})
     assert "taskgraph: 30 steps, 1 failure survived" in killed.stderr, killed
@@ -749,6 +756,7 @@ SEVERAL_LOOPS = """
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("step", ["step=6 nth=2", "step=16+", "step=7 nth=2"])
 def test_a_failure_may_be_injected_into_a_later_loop_and_the_steps_of_all_loops_are_counted(mpirun, step):
     done = mpirun.run(SEVERAL_LOOPS, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": f"kill rank=1 {step}"})

@@ -27,6 +27,7 @@ def test_an_array_that_is_lent_is_read_only_until_the_epoch_ends_and_what_was_go
     assert done.stdout.splitlines() == ["status 0"] * 2, done
 
 
+@pytest.mark.soak
 def test_an_array_of_more_than_two_gibibytes_arrives_over_mpi(mpirun):
     done = mpirun.run(PROGRAM, ranks=2, args=["giant"], env=MPI_ENV, timeout_s=120)
     assert done.stdout.splitlines() == ["status 0"] * 2, done

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -185,6 +186,7 @@ class Loop(Network):
             self.step()
 
 
+@pytest.mark.soak
 @settings(max_examples=300)
 @given(st.integers(2, 9), st.integers(1, 30), st.integers(0, 2000), st.integers(0, 2**32))
 def test_tasks_that_do_the_same_steps_always_find_a_boundary(ranks: int, every: int, before: int, seed: int) -> None:

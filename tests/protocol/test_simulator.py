@@ -66,6 +66,7 @@ def test_a_failing_schedule_is_told_without_what_does_not_matter() -> None:
     assert found.faults == (needed,)
 
 
+@pytest.mark.soak
 def test_a_job_of_five_hundred_ranks_survives_the_loss_of_two_hosts_and_a_rank() -> None:
     world = World(large(512), most_events=10_000_000).play()
     assert world.error is None

@@ -39,6 +39,7 @@ def etcd_of(job) -> int:
     return next(one.pid for one in processes(job.marker) if "--data-dir" in one.command)
 
 
+@pytest.mark.soak
 def test_a_job_runs_through_an_outage_of_the_users_etcd_and_ends_well_in_it(mpirun, users):
     job = start(mpirun, users, 30, 0.05)
     job.wait_for_line("epoch 5$", LIMIT_S)
@@ -58,6 +59,7 @@ def test_a_failure_in_an_outage_is_handled_when_etcd_is_back(mpirun, users):
     assert "killed by SIGKILL" in failure_line(done) or "MPI reports" in failure_line(done)
 
 
+@pytest.mark.soak
 def test_a_job_that_lost_a_rank_and_ends_in_an_outage_ends_when_etcd_is_back(mpirun, users):
     job = start(mpirun, users, 20, 0.05, "1:5:signal=9")
     job.wait_for_line("epoch 10$", LIMIT_S)
@@ -77,6 +79,7 @@ def test_a_failure_that_etcd_does_not_come_back_for_ends_the_job_with_that_messa
     assert "status 0" not in done.stdout
 
 
+@pytest.mark.soak
 def test_a_job_goes_on_after_etcd_was_compacted_behind_its_back(mpirun, users):
     job = start(mpirun, users, 40, 0.05, "1:20:signal=9")
     job.wait_for_line("epoch 5$", LIMIT_S)
@@ -86,6 +89,7 @@ def test_a_job_goes_on_after_etcd_was_compacted_behind_its_back(mpirun, users):
     assert_right(job.finish(LIMIT_S), 40)
 
 
+@pytest.mark.soak
 def test_a_job_goes_on_beside_an_etcd_that_is_full_and_a_death_waits_for_space(mpirun, tmp_path):
     etcds = Etcds(tmp_path)
     endpoint = f"127.0.0.1:{free_port()}"
@@ -138,6 +142,7 @@ def compact(users: OwnEtcd) -> None:
     hidden.stop()
 
 
+@pytest.mark.soak
 def test_a_job_whose_etcd_was_wiped_runs_through(mpirun, users):
     job = start(mpirun, users, 40, 0.05)
     job.wait_for_line("epoch 5$", LIMIT_S)
@@ -146,6 +151,7 @@ def test_a_job_whose_etcd_was_wiped_runs_through(mpirun, users):
     assert_right(job.finish(LIMIT_S), 40)
 
 
+@pytest.mark.soak
 def test_a_failure_after_etcd_was_wiped_ends_the_job_with_that_message(mpirun, users):
     job = start(mpirun, users, 400, 0.05, "1:60:signal=9")
     job.wait_for_line("epoch 5$", LIMIT_S)
@@ -172,6 +178,7 @@ def test_the_jobs_own_etcd_is_started_again_where_it_was_killed(mpirun):
     assert_right(job.finish(LIMIT_S), 40)
 
 
+@pytest.mark.soak
 def test_the_jobs_own_etcd_and_a_rank_may_be_killed_at_the_same_moment(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=[40, 0.05], ulfm=True)
     job.wait_for_line("epoch 5$", LIMIT_S)

@@ -51,6 +51,7 @@ def test_nothing_stays_after_a_job_that_ended_well_or_lost_a_rank(mpirun, own_et
         assert_all_go(keys)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_stays_where_the_launcher_is_interrupted_or_killed(mpirun, own_etcd, keys, number):
     job = start(mpirun, own_etcd, 300, 0.05)
@@ -60,6 +61,7 @@ def test_nothing_stays_where_the_launcher_is_interrupted_or_killed(mpirun, own_e
     assert_all_go(keys)
 
 
+@pytest.mark.soak
 def test_where_a_host_is_lost_with_its_keeper_the_others_wait_for_its_lease_to_end(mpirun, own_etcd, keys):
     job = start(mpirun, own_etcd, 30, 0.05, "1:3:with-keeper", TASKGRAPH_LEASE_S="2")
     assert_right(job.finish(LIMIT_S), 30)

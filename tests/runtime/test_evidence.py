@@ -15,6 +15,7 @@ LEASE_S = 2.0
 SHORT_LEASE = {"TASKGRAPH_LEASE_S": str(LEASE_S)}
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("fate", "words"),
     [("exit=3", "exited with code 3"), ("signal=9", "killed by SIGKILL")],
@@ -32,6 +33,7 @@ def test_a_rank_that_dies_is_known_to_all_at_once_with_the_cause(mpirun, fate, w
     assert max(known) - met_at(done) < 1.0  # 50 ms on a machine that has cores for all
 
 
+@pytest.mark.soak
 def test_a_death_is_known_at_once_though_the_keeper_dies_at_the_same_moment(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[30, 0.05, "1:5:with-keeper"], ulfm=True, timeout_s=LIMIT_S)
     assert_right(done, 30)
@@ -53,6 +55,7 @@ def test_a_stopped_rank_is_replaced_and_does_not_hold_up_the_end(mpirun):
     assert max(known_at(done)) - met_at(done) < 2.5 + 2.0  # 2.5 s on a machine that has cores for all
 
 
+@pytest.mark.soak
 def test_a_fault_in_a_thread_of_ours_costs_its_rank_and_not_the_job(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[20, 0.1, "1:5:sidecar"], ulfm=True, timeout_s=LIMIT_S)
     assert_right(done, 20)
@@ -61,12 +64,14 @@ def test_a_fault_in_a_thread_of_ours_costs_its_rank_and_not_the_job(mpirun):
     assert "reported itself: RuntimeError: a fault of ours" in line
 
 
+@pytest.mark.soak
 def test_leaving_the_interpreter_while_the_job_runs_costs_the_rank_and_not_the_job(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[20, 0.1, "1:5:leave"], ulfm=True, timeout_s=LIMIT_S)
     assert_right(done, 20)
     assert "the interpreter exited" in failure_line(done)
 
 
+@pytest.mark.soak
 def test_a_job_that_was_suspended_as_a_whole_accuses_nobody(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=[20, 0.1], env=SHORT_LEASE, ulfm=True)
     job.wait_for_line("rank 0 epoch 5")

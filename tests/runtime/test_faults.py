@@ -183,6 +183,7 @@ def without(tmp_path_factory):
     return read(directory)
 
 
+@pytest.mark.soak_except(0, 3)
 @pytest.mark.parametrize(
     ("some", "alive", "hosts"),
     [
@@ -203,6 +204,7 @@ def test_a_fault_takes_whom_it_names_and_the_result_is_that_of_a_run_without(
     assert judge(without, proof) == (Comparison.RIGHT, ""), done
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("dead", [0, 3])
 def test_what_a_task_keeps_of_its_context_works_on_when_tasks_have_moved(mpirun, tmp_path, without, dead):
     proof, done = run(mpirun, tmp_path / "proof", kill_at(dead, 5), program=KEEPING)
@@ -241,6 +243,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_a_graph_that_changed_before_the_failure_is_not_asked_about_after_it(mpirun, tmp_path):
     proof, done = run(mpirun, tmp_path / "proof", kill_at(2, 5, "commit.exiting"), hosts=4, program=LATE)
     assert {status for status, _ in proof.ends.values()} == {0}, done
@@ -260,6 +263,7 @@ def test_a_fault_hits_once_however_often_its_epoch_is_run(mpirun, tmp_path, with
     assert judge(without, proof) == (Comparison.RIGHT, ""), done
 
 
+@pytest.mark.soak
 def test_nothing_is_left_where_the_keeper_is_killed_as_the_ranks_leave(mpirun, tmp_path, without):
     fault = kill_keeper(rank=0, epoch=11, phase="commit.ending", nth=4)  # thrice it said "over"; this is "leave"
     proof, done = run(mpirun, tmp_path / "proof", fault)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 EPOCHS, FIRST = 9000, 3000
 
 JOB = """
@@ -54,11 +56,13 @@ def growth(mpirun, leaks: str) -> list[tuple[int, int]]:
     return [(last[0] - first[0], last[1] - first[1]) for first, last in sizes.values()]
 
 
+@pytest.mark.soak
 def test_graphs_that_change_in_every_epoch_do_not_pile_up(mpirun):
     for objects, files in growth(mpirun, "nothing"):
         assert objects < (EPOCHS - FIRST) / 2
         assert files < 10  # another thread may have one open at that moment
 
 
+@pytest.mark.soak
 def test_one_object_that_each_epoch_leaves_would_be_noticed(mpirun):
     assert any(objects > (EPOCHS - FIRST) / 2 for objects, _ in growth(mpirun, "leaks"))

@@ -108,6 +108,7 @@ def owner_is_gone(host: HostDir) -> None:
     write_process(host.owner, Process(2**22 + 1, 0), machine())
 
 
+@pytest.mark.soak
 def test_the_keeper_with_etcd_lets_others_go_first(there: Machine) -> None:
     first, second = there.host(1), there.host(1, etcd="stand by")
     there.rank(first)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 PROGRAM = """
     import os, sys, time
     from taskgraph.runtime.rank import exit as rank_exit
@@ -32,18 +34,21 @@ def test_a_rank_that_is_gone_before_mpi_was_finalized_keeps_no_other_from_ending
     assert said == []
 
 
+@pytest.mark.soak
 def test_a_rank_at_work_after_the_job_is_waited_for(mpirun):
     afterwards = "time.sleep(1); print('all done', flush=True)"  # the others are at their end meanwhile
     done = mpirun.run(program(afterwards), ranks=3, ulfm=True)
     assert (done.status, done.stdout, done.stderr) == (0, "all done\n", "")
 
 
+@pytest.mark.soak
 def test_after_a_second_job_the_process_ends_as_after_one(mpirun):
     again = "pass\n    status += job.start()"
     done = mpirun.run(program(again), ranks=2, ulfm=True)
     assert (done.status, done.stderr) == (0, "")
 
 
+@pytest.mark.soak
 def test_a_host_that_is_lost_once_all_know_that_the_job_is_over_keeps_no_other_from_ending(mpirun):
     """No rank of another host sees it go, and nobody asks etcd any more: it is MPI that tells."""
     env = {"TASKGRAPH_RANKS_PER_HOST": "2", "TASKGRAPH_FAULTS": "kill-host rank=3 epoch=0+ phase=commit.ending nth=2"}

@@ -48,6 +48,7 @@ def lines_of_ours(stderr: str) -> list[str]:
     return [line for line in stderr.splitlines() if line.startswith("taskgraph: ")]
 
 
+@pytest.mark.soak_except(0, 6, 12)
 @pytest.mark.parametrize("mistake", NAMED)
 def test_a_mistake_is_named_once_and_ends_the_job(mistake):
     done = ended(mistake)
@@ -92,6 +93,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("mistake", "fault", "named"),
     [
@@ -123,6 +125,7 @@ def test_a_process_that_user_code_has_forked_is_no_rank(mpirun):
     assert "fork_posix" not in done.stderr
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("ulfm", [False, True])
 def test_an_interrupt_of_one_rank_while_the_job_starts_ends_it(mpirun, ulfm):
     program = """
@@ -175,6 +178,7 @@ def test_a_rank_deep_in_c_code_does_not_hold_up_the_end(mpirun):
     assert "a mistake of mine" in done.stderr
 
 
+@pytest.mark.soak
 def test_a_rank_in_c_code_is_killed_by_its_keeper_where_the_launcher_does_not(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=["raises beside C code"], env={"TASKGRAPH_ABORT_GRACE_S": "1"}, ulfm=True)
     job.wait_for_line("in C")

@@ -210,6 +210,7 @@ tg.run(crash, tasks=3)
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("how", "ended"),
     [

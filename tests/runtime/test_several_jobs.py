@@ -18,6 +18,7 @@ def results(stdout: str) -> list[str]:
     return re.findall(r"result (\w+ \d+)", stdout)
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize("fault", ["", "kill rank=1 epoch=12"])
 def test_jobs_that_follow_each_other_run_on_the_ranks_that_are_left(mpirun, fault):
     done = mpirun.run(PROGRAM, ranks=4, ulfm=True, args=[0, ""], env={"TASKGRAPH_FAULTS": fault} if fault else {})
@@ -26,6 +27,7 @@ def test_jobs_that_follow_each_other_run_on_the_ranks_that_are_left(mpirun, faul
     assert done.stderr.count("1 failure survived") == 3 * bool(fault)  # each job has a rank 1
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["", "kill rank=1 epoch=12"])
 def test_under_a_supervisor_each_job_has_its_own_snapshots(fault):
     with supervised([0, ""], program=PROGRAM, env={"TASKGRAPH_FAULTS": fault} if fault else {}) as job:
@@ -34,6 +36,7 @@ def test_under_a_supervisor_each_job_has_its_own_snapshots(fault):
     assert results(done.stdout) == RESULTS
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("keeps", [False, True], ids=["", "with checkpoints"])
 def test_when_the_launcher_is_killed_in_a_later_job_that_job_resumes(tmp_path, keeps):
     env = {"TASKGRAPH_NAME": "all", "TASKGRAPH_CHECKPOINT": str(tmp_path)} if keeps else {}
@@ -45,6 +48,7 @@ def test_when_the_launcher_is_killed_in_a_later_job_that_job_resumes(tmp_path, k
     assert results(done.stdout) == [*RESULTS[:2], *RESULTS]
 
 
+@pytest.mark.soak
 def test_when_the_launcher_is_killed_after_the_jobs_the_program_runs_again():
     with supervised([0, "waits"], program=PROGRAM) as job:
         job.wait_for_line("all jobs are done")
@@ -56,6 +60,7 @@ def test_when_the_launcher_is_killed_after_the_jobs_the_program_runs_again():
     assert "the program is done" in done.stdout  # it may run for longer than a launcher may hang
 
 
+@pytest.mark.soak
 def test_when_the_process_with_the_result_is_killed_after_the_jobs_the_program_runs_again():
     with supervised([0, "waits"], program=PROGRAM) as job:
         job.wait_for_line("says the process with the result")
@@ -66,6 +71,7 @@ def test_when_the_process_with_the_result_is_killed_after_the_jobs_the_program_r
     assert results(done.stdout) == 2 * RESULTS
 
 
+@pytest.mark.soak
 def test_a_program_that_exits_at_once_after_the_jobs_does_not_run_again():
     with supervised([0, "exits at once"], program=PROGRAM) as job:
         done = job.finish(LIMIT_S)
@@ -73,6 +79,7 @@ def test_a_program_that_exits_at_once_after_the_jobs_does_not_run_again():
     assert results(done.stdout) == RESULTS
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize("fault", ["", "kill rank=1 epoch=12"])
 @pytest.mark.parametrize(("end", "status"), [("fails", 5), ("raises", 1), ("raises SystemExit", 6)])
 def test_the_status_of_the_program_is_not_lost(mpirun, fault, end, status):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
 from fates import LIMIT_S, PROGRAM, assert_right
 from kept_machine import until
 
@@ -28,6 +29,7 @@ def signal_all(pids, number) -> None:
         os.kill(pid, number)
 
 
+@pytest.mark.soak
 def test_a_job_goes_on_when_its_keeper_or_all_its_ranks_have_slept(mpirun, own_etcd):
     env, keys = in_etcd(own_etcd, LEASE_S="2")
     job = mpirun.start(PROGRAM, ranks=3, args=[300, 0.04], env=env, ulfm=True)
@@ -67,6 +69,7 @@ def test_a_job_all_of_whose_ranks_are_declared_dead_does_not_end_with_status_0(m
     assert done.stderr.count("no rank is left: ranks 0, 1: MPI reports it as failed, says a test") == 1, done
 
 
+@pytest.mark.soak
 def test_a_rank_that_was_stopped_and_replaced_leaves_when_it_goes_on(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=[25, 0.1, f"1:5:signal={signal.SIGSTOP}"], ulfm=True)
     job.wait_for_line("phase=restored", LIMIT_S)
@@ -77,6 +80,7 @@ def test_a_rank_that_was_stopped_and_replaced_leaves_when_it_goes_on(mpirun):
     assert "rank 1 status" not in done.stdout
 
 
+@pytest.mark.soak
 def test_a_rank_that_is_cut_off_from_etcd_hears_over_mpi_that_it_is_dead(mpirun):
     env = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_LEASE_S": "2"}
     job = mpirun.start(PROGRAM, ranks=3, args=[50, 0.1, "1:5:cut"], env=env, ulfm=True)

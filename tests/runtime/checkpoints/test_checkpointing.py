@@ -100,6 +100,7 @@ def test_a_job_that_was_killed_goes_on_from_the_newest_complete_checkpoint_on_an
     assert len(job.complete()) == KEEP
 
 
+@pytest.mark.soak
 def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job):
     whole = job.run(program=TABLE, resume="never")
     killed_in(job, 27, program=TABLE)
@@ -113,6 +114,7 @@ def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job
     assert done.stdout.splitlines()[-1] == whole.stdout.splitlines()[-1]
 
 
+@pytest.mark.soak
 def test_a_live_run_refuses_a_second_though_its_root_has_died_and_ends_with_its_final_state(job):
     running = job.start(ranks=3, epochs=100, pause_s=0.1)
     running.wait_for_line("epoch 6$")
@@ -128,6 +130,7 @@ def test_a_live_run_refuses_a_second_though_its_root_has_died_and_ends_with_its_
     assert [final[0]["state"].tolist()] == [result_after(100)]
 
 
+@pytest.mark.soak
 def test_after_a_job_that_has_finished_the_next_begins_afresh(job):
     assert_right(job.run(resume="never"), EPOCHS)
     assert job.complete()
@@ -148,6 +151,7 @@ def test_where_all_copies_of_a_task_are_lost_the_same_run_goes_back_to_the_check
     assert_right(done, EPOCHS)
 
 
+@pytest.mark.soak
 def test_where_the_checkpoint_to_go_back_to_is_damaged_a_supervised_job_takes_the_one_before(job):
     faults = "; ".join(str(kill_host(number, epoch=13)) for number in (1, 2))
     env = job.env(ranks_per_host=1, faults=faults)
@@ -169,6 +173,7 @@ def test_where_the_checkpoint_to_go_back_to_is_damaged_a_supervised_job_takes_th
     assert_right(done, 16)
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("number", "pause_s"), [(signal.SIGUSR1, 0.02), (signal.SIGTERM, 1.0)])
 def test_a_signal_at_a_rank_ends_the_job_with_a_checkpoint_and_less_than_an_epoch_lost(job, number, pause_s):
     options = {"checkpoint_every": "auto", "epochs": EPOCHS if pause_s == 0.02 else 9}
@@ -186,6 +191,7 @@ def test_a_signal_at_a_rank_ends_the_job_with_a_checkpoint_and_less_than_an_epoc
     assert_right(again, options["epochs"])
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("after_s", [0.0, 0.15])
 def test_a_root_that_dies_while_the_job_is_about_to_stop_is_replaced_and_the_job_stops(job, after_s):
     options = {"checkpoint_every": "auto", "epochs": 20, "backups": 1, "ranks": 3, "ranks_per_host": 1}
@@ -203,6 +209,7 @@ def test_a_root_that_dies_while_the_job_is_about_to_stop_is_replaced_and_the_job
     assert_right(again, options["epochs"])
 
 
+@pytest.mark.soak
 def test_a_full_disk_is_a_loud_warning_and_not_the_end_of_the_job(job):
     job.url = f"full://{job.url}"
     env = job.env() | {"FILES": "5"}

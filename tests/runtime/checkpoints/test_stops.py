@@ -66,6 +66,7 @@ def test_a_signal_in_a_long_step_saves_the_last_boundary_at_once_and_then_the_ne
     assert_resumes_at(last + 1, tmp_path)
 
 
+@pytest.mark.soak_except(0, 2)
 @pytest.mark.parametrize("launcher", ["python", "mpirun", "taskgraph run"])
 def test_a_step_that_outlasts_the_timeout_is_given_up_and_the_status_is_75(launcher, tmp_path):
     with started(launcher, tmp_path, "long step", stop_timeout_s=1, abort_grace_s=0.2) as job:
@@ -101,6 +102,7 @@ def test_an_error_saves_the_last_snapshot_and_the_mended_program_goes_on_from_it
     assert_resumes_at(step_named(done), tmp_path)
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("launcher", ["python", "mpirun"])
 def test_a_function_without_steps_is_said_to_be_unprotected_and_to_ignore_the_signal(launcher, tmp_path):
     with started(launcher, tmp_path, "range") as job:
@@ -112,6 +114,7 @@ def test_a_function_without_steps_is_said_to_be_unprotected_and_to_ignore_the_si
     assert done.stderr.count("add has ended without a loop over comm.steps, so it was not protected") == 1
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("launcher", ["python", "mpirun"])
 def test_a_second_signal_ends_a_function_without_steps(launcher, tmp_path):
     with started(launcher, tmp_path, "range", abort_grace_s=0.2) as job:
