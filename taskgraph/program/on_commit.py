@@ -26,6 +26,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
 from taskgraph.program.codec import reduced
+from taskgraph.program.pickled_names import Unpickler, find, reduce_ours
 
 CALLS = "(calls that wait for a commit)"
 """Name of the last part of a snapshot, which contains the calls."""
@@ -165,6 +166,8 @@ class _Pickler(pickle.Pickler):
     def persistent_id(self, thing: Any) -> str | None:
         if thing is self._task:
             return "task"
+        if thing is find:
+            return "find"
         if thing is sys.stdout or thing is sys.stderr:
             return "stdout" if thing is sys.stdout else "stderr"
         if isinstance(thing, io.IOBase) and not isinstance(thing, io.StringIO | io.BytesIO):
@@ -172,6 +175,8 @@ class _Pickler(pickle.Pickler):
         return None
 
     def reducer_override(self, thing: Any) -> Any:
+        if ours := reduce_ours(thing):
+            return ours
         if type(thing) is ModuleType:
             return importlib.import_module, (thing.__name__,)
         if type(thing) is FunctionType and not _can_be_imported(thing):
@@ -181,13 +186,13 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(Unpickler):
     def __init__(self, stream: io.BytesIO, task: object) -> None:
         super().__init__(stream)
         self._task = task
 
     def persistent_load(self, name: Any) -> Any:
-        return self._task if name == "task" else getattr(sys, name)
+        return self._task if name == "task" else find if name == "find" else getattr(sys, name)
 
 
 def _bind(function: FunctionType, to: object) -> MethodType:

@@ -42,6 +42,8 @@ from taskgraph.loop.state.tensor_hooks import hooks_of, with_hooks
 from taskgraph.loop.state.tensors import Storages, reduce_loader, reduce_tensor
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
+from taskgraph.program.pickled_names import Unpickler, reduce_ours
+from taskgraph.program.pickled_names import find as find_ours
 
 
 class CannotCopy(pickle.PicklingError):
@@ -189,6 +191,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         """Return what stands for an object that is not pickled, or None. Not called for most numbers and text."""
         if value is self._task:
             return ("task",)
+        if value is find_ours:
+            return ("find",)
         path = self.paths.get(id(value))
         if path is not None:
             return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
@@ -244,6 +248,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             _refuse_other_class(value)
         if type(value) in weakref.ProxyTypes:  # first, because it seems to be of the type of its target
             return self._reduce_proxy(value)
+        if ours := reduce_ours(value):
+            return ours
         if isinstance(value, type | types.FunctionType) and is_at_module_level(value):
             return value.__qualname__  # cloudpickle would make a second class of one in the user's script
         if isinstance(value, type) and issubclass(value, ctypes.Array):
@@ -434,7 +440,7 @@ class _StrongReferences(StatePickler):
         return (_dead_reference, ()) if is_weak else super().reducer_override(value)
 
 
-class StateUnpickler(pickle.Unpickler):
+class StateUnpickler(Unpickler):
     """Loads what `StatePickler` has pickled.
 
     Parameters
@@ -489,6 +495,8 @@ class StateUnpickler(pickle.Unpickler):
         match name:
             case ("task",):
                 return self._task
+            case ("find",):
+                return find_ours
             case ("at", path):
                 if path in self._known:
                     return self._known[path]

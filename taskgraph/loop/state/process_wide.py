@@ -214,7 +214,7 @@ class ProcessWide:
         for one in loggers():
             if one in self._private:
                 continue
-            if is_new:
+            if is_new and not one.name.startswith("taskgraph."):  # the engine makes its own again
                 self.new_loggers.append(one.name)
             is_of_task = is_new and not _is_within_library(one)
             lists = (
