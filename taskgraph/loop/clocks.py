@@ -69,7 +69,7 @@ def stale(first: Times, fresh: Mapping[str, object], restored: Mapping[str, obje
     fresh, restored
         The values at the start of the loop in this run, and after the checkpoint was restored.
     is_repeated
-        Whether the code before the loop has read the time of its first run again (`first_answers`). Then a time has the
+        Whether the code before the loop has read the time of its first run again (`recording`). Then a time has the
         same value in both runs. Otherwise such a value is a constant.
     """
     fresh, restored = _numbers(fresh), _numbers(restored)

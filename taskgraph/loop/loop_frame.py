@@ -11,8 +11,8 @@ import builtins
 import inspect
 import types
 
+from taskgraph.loop.cpython.flow import is_loop, iterated_over
 from taskgraph.loop.state.kinds import is_of_bar
-from taskgraph.loop.state.liveness import is_loop, iterated_over
 
 
 def loop_frame(caller: types.FrameType) -> types.FrameType | None:

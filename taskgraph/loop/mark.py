@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from taskgraph.loop.state import generators
+from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Packed
 
 
@@ -30,7 +30,7 @@ class Mark(NamedTuple):
     step: int | None
     steps: int | None
     state: Packed
-    random: generators.States
+    random: random_state.States
     loop: str
     start: bytes
     around: dict[str, object]

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 
 from taskgraph.config import Inputs
 from taskgraph.loop.resume import Start
-from taskgraph.loop.state.fingerprint import Prints
-from taskgraph.loop.state.reach import Unkeepable
+from taskgraph.loop.state.digest import Prints
 from taskgraph.loop.state.snapshot import LoopState
+from taskgraph.loop.state.walk import Unkeepable
 from taskgraph.program.inputs import differences
 
 log = logging.getLogger(__name__)

@@ -18,19 +18,19 @@ import numpy as np
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.loop.comm.pkl5 import adapt_pkl5
+from taskgraph.loop.comm.requests import let_mpi4py_wait
 from taskgraph.loop.interrupt import Interrupt
-from taskgraph.loop.pkl5 import adapt_pkl5
+from taskgraph.loop.process.late_imports import LateImports
+from taskgraph.loop.process.libraries.values import LibraryValues
+from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.process.process_wide import ProcessWide
+from taskgraph.loop.process.sharing import share, share_module
 from taskgraph.loop.provenance import Provenance
-from taskgraph.loop.requests import let_mpi4py_wait
-from taskgraph.loop.state.first_answers import FirstAnswers
-from taskgraph.loop.state.late_imports import LateImports
-from taskgraph.loop.state.libraries.values import LibraryValues
+from taskgraph.loop.sandbox.kept_files import LogHandlers, StartMethod, TemporaryDirectories
+from taskgraph.loop.sandbox.recording import Recording
+from taskgraph.loop.sandbox.standard_input import StandardInput
 from taskgraph.loop.state.origin import add_package_of, runs_program
-from taskgraph.loop.state.private import PrivateValues
-from taskgraph.loop.state.process_wide import ProcessWide
-from taskgraph.loop.state.sharing import share, share_module
-from taskgraph.loop.state.side_effects import LogHandlers, StartMethod, TemporaryDirectories
-from taskgraph.loop.state.standard_input import StandardInput
 from taskgraph.loop.step_counts import without_counts
 from taskgraph.loop.transcript import Transcript
 from taskgraph.program.inputs import describe
@@ -109,7 +109,7 @@ class Program:
         self._owner = getattr(function, "__self__", None)
         self.data_outside: dict[str, int] = {}
         self.began, self.restarted, self.num_runs = time.time_ns(), 0, 0
-        self.answers: dict[TaskId, FirstAnswers] = {}
+        self.answers: dict[TaskId, Recording] = {}
         self.transcripts: dict[TaskId, dict[int, Transcript]] = {}
         self.lost: UsageError | None = None
         self._warned_of: set[str] = set()

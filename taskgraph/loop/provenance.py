@@ -20,7 +20,7 @@ from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
-from taskgraph.loop.state.liveness import code_within
+from taskgraph.loop.cpython.flow import code_within
 from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.runtime.host.supervised import SupervisedAttempt

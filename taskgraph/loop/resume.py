@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 from taskgraph.config import Inputs
 from taskgraph.loop.clocks import Times, is_reading, times_among
 from taskgraph.loop.state.attributes import ATOMS
+from taskgraph.loop.state.digest import Prints
 from taskgraph.loop.state.entries import Entry, Missing, Slot, entries_of
-from taskgraph.loop.state.fingerprint import Prints
 from taskgraph.loop.state.kinds import BASE
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import dumps, loads
-from taskgraph.loop.state.reach import Unkeepable
 from taskgraph.loop.state.snapshot import LoopState, Saved
+from taskgraph.loop.state.walk import Unkeepable
 
 _LONG = 40
 _NAMED = 12
@@ -194,7 +194,7 @@ class Merge:
             has_other_form = self._new[path].form != self._old[path].form and path in contents
             if has_other_form and not self._is_as_it_began(path, contents.pop(path)):
                 raise self._misfit(path)
-        self._state.restore(saved._replace(contents=list(contents.items())))
+        self._state.apply(saved._replace(contents=list(contents.items())))
 
     def _find(self, path: str) -> object:
         """Return the object that a saved state means by a path that the program does not have."""

@@ -18,18 +18,18 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.job import Job
 from taskgraph.loop.interrupt import InterruptHandled
+from taskgraph.loop.process.exit_handlers import ExitHandlers, replace_imported
+from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.process.same_start import keep_differing
 from taskgraph.loop.program import Program
 from taskgraph.loop.provenance import Provenance
-from taskgraph.loop.state import figures, generators
-from taskgraph.loop.state.executors import leave_executors, watch_executors
-from taskgraph.loop.state.exit_handlers import ExitHandlers, replace_imported
-from taskgraph.loop.state.first_answers import stop_answering
-from taskgraph.loop.state.private import PrivateValues
-from taskgraph.loop.state.same_start import keep_differing
-from taskgraph.loop.state.side_effects import remove_temporary
-from taskgraph.loop.state.undone_files import allow_files
+from taskgraph.loop.sandbox.executors import leave_executors, watch_executors
+from taskgraph.loop.sandbox.kept_files import remove_temporary
+from taskgraph.loop.sandbox.recording import stop_recording
+from taskgraph.loop.sandbox.undone_files import allow_files
+from taskgraph.loop.sandbox.world import allow_world
+from taskgraph.loop.state import figures, random_state
 from taskgraph.loop.task import LoopTask
-from taskgraph.loop.world import allow_world
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.program.task_messenger import MOST_TASKS
 from taskgraph.report import Position, Reporter
@@ -215,7 +215,7 @@ def _start(job: _LoopJob, program: Program) -> Any:
     job.private = program.private
     if job.config.checkpoint is not None:
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
-    before, own_figures = generators.begin_job(), figures.take()
+    before, own_figures = random_state.begin_job(), figures.take()
     watch_executors()
     exit_handlers = ExitHandlers(program.private, job.step_of)
     exit_handlers.begin()
@@ -230,12 +230,12 @@ def _start(job: _LoopJob, program: Program) -> Any:
         program.libraries.end(is_disturbed=program.num_runs > 1)
         if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
             program.private.let_run(min(begun))
-        generators.end_job(before)
-        figures.put_back((job.made[0].figures if 0 in job.made else None) or own_figures)
+        random_state.end_job(before)
+        figures.switch_to((job.made[0].figures if 0 in job.made else None) or own_figures)
         remove_temporary()
         allow_world()
         allow_files()
-        stop_answering()
+        stop_recording()
         leave_executors()
         exit_handlers.end()
         program.standard_input.end()

@@ -17,10 +17,10 @@ from operator import itemgetter
 from typing import Any, Protocol, TextIO
 
 from taskgraph.errors import GraphError
-from taskgraph.loop.collectives import describe_tag
-from taskgraph.loop.constants import ANY
+from taskgraph.loop.comm.collectives import describe_tag
+from taskgraph.loop.comm.constants import ANY
 from taskgraph.loop.interrupt import Interrupt, InterruptHandled
-from taskgraph.loop.state import figures, generators
+from taskgraph.loop.state import figures, random_state
 from taskgraph.loop.turns import TurnThread
 from taskgraph.program.task_messenger import TaskMessenger
 from taskgraph.protocol.quiescence import (
@@ -86,7 +86,7 @@ class Runnable(Protocol):
     """One task, as the scheduler sees it."""
 
     thread: TurnThread
-    random: generators.States
+    random: random_state.States
     figures: figures.Managers
     streams: tuple[TextIO, TextIO]
     directory: str | None
@@ -162,7 +162,7 @@ class Scheduler:
         self.is_timed = True
         self.interrupt = Interrupt()
         self._has_warned = False
-        self._drawing: Runnable | None = None
+        self._current: Runnable | None = None
 
     # ---- an epoch of the engine: from one boundary to the next ----
 
@@ -205,7 +205,7 @@ class Scheduler:
             return self._run()
         finally:
             self._cost += self._messenger.copying_s - copying_s  # copies arrive when the tasks run again
-            self._let_draw(None)
+            self.switch_to(None)
             self._messenger.shut()
 
     def _allow(self, more_steps: int) -> None:
@@ -260,7 +260,7 @@ class Scheduler:
         """Run a task until it pauses, with its own random numbers, working directory, `sys.stdout` and `sys.stderr`."""
         self._at_start.pop(task.id, None)
         task.waits_for_boundary = False  # it may have been interrupted there
-        self._let_draw(task)
+        self.switch_to(task)
         self._messenger.is_direct = self._is_direct()
         of_process, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), task.streams
         self._messenger.runs(task.id)
@@ -280,17 +280,17 @@ class Scheduler:
             task.streams, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), of_process
         self._messenger.runs(None)
 
-    def _let_draw(self, task: Runnable | None) -> None:
+    def switch_to(self, task: Runnable | None) -> None:
         """Give the generators of the process to a task, or take them back. This is slower than a switch of threads."""
-        if task is not self._drawing:
-            if self._drawing is not None:
-                self._drawing.random = generators.take()
-                self._drawing.figures = figures.take()
+        if task is not self._current:
+            if self._current is not None:
+                self._current.random = random_state.take()
+                self._current.figures = figures.take()
             if task is not None:
-                generators.put_back(task.random)
-                figures.put_back(task.figures)
+                random_state.restore(task.random)
+                figures.switch_to(task.figures)
                 task.take_variables()
-            self._drawing = task
+            self._current = task
 
     def _next(self) -> Runnable | None:
         """Return a task that can go on."""

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from taskgraph.config import Inputs
-from taskgraph.loop.state.liveness import SEE_ALL
+from taskgraph.loop.cpython.flow import SEE_ALL
 
 Path = tuple[str, ...]
 """A variable, and the names of attributes and items that lead to a part of it, as in ``("cfg", "train", "steps")``."""

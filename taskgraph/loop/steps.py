@@ -14,25 +14,25 @@ from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.clocks import Time, is_reading, stale
-from taskgraph.loop.mark import Mark
-from taskgraph.loop.other_arguments import with_new_values
-from taskgraph.loop.program import Program
-from taskgraph.loop.provenance import Edit
-from taskgraph.loop.ranks import look_for_ranks
-from taskgraph.loop.resume import Merge, Start, text_of
-from taskgraph.loop.state import generators
-from taskgraph.loop.state.executors import wait_for_calls
-from taskgraph.loop.state.first_answers import has_repeated_time
-from taskgraph.loop.state.liveness import (
+from taskgraph.loop.cpython.flow import (
     begins_with_receive,
     is_left_as_at_its_end,
     may_be_left_otherwise,
     may_catch,
     variables_of_loops,
 )
+from taskgraph.loop.mark import Mark
+from taskgraph.loop.other_arguments import with_new_values
+from taskgraph.loop.process.ranks import look_for_ranks
+from taskgraph.loop.program import Program
+from taskgraph.loop.provenance import Edit
+from taskgraph.loop.resume import Merge, Start, text_of
+from taskgraph.loop.sandbox.executors import wait_for_calls
+from taskgraph.loop.sandbox.recording import has_repeated_time
+from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Packed
-from taskgraph.loop.state.reach import SharedByTasks, Unkeepable
 from taskgraph.loop.state.snapshot import LoopState
+from taskgraph.loop.state.walk import SharedByTasks, Unkeepable
 from taskgraph.program.inputs import differences
 from taskgraph.runtime.checkpoints.check import Sample
 
@@ -291,13 +291,13 @@ class Steps(StepIterator):
         assert self._state is not None
         return f"the loop over comm.steps in line {self._line} keeps, for each task:\n{self._state.listing()}"
 
-    def mark(self, state: Packed, random: generators.States, *, is_over: bool = False) -> Mark:
+    def mark(self, state: Packed, random: random_state.States, *, is_over: bool = False) -> Mark:
         """Return the mark of this loop, with its state before the current step or after the last one."""
         return Mark(
             None if is_over else self.count.step, self.count.steps, state, random, self.name, self.start, self.around
         )
 
-    def put_back(self, mark: Mark, edit: Edit | None) -> str:
+    def restore(self, mark: Mark, edit: Edit | None) -> str:
         """Restore a state, and return what the user has to know of its values.
 
         Parameters
@@ -316,7 +316,7 @@ class Steps(StepIterator):
         self._was_kept = True
         with self._refusals():
             if edit is None:
-                self._state.put_back(mark.state, needs_all=False)
+                self._state.restore(mark.state, needs_all=False)
                 return ""
             old, fresh = Start.decode(mark.start), _values_of(self._state)
             fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
@@ -328,13 +328,13 @@ class Steps(StepIterator):
         arguments = Start.decode(self.start).arguments
         if old.values is None:
             with with_new_values(state, old, arguments):
-                state.put_back(mark.state, needs_all=mark.step is not None)
+                state.restore(mark.state, needs_all=mark.step is not None)
             return ""
         then, now = mark.steps, self.count.steps
         more_steps = None if then is None or now is None else (then, now)
         is_edited = edit.is_edited or differences(old.arguments, arguments)
         if not is_edited or not (merge := Merge(state, old.values, more_steps)):
-            state.put_back(mark.state, needs_all=mark.step is not None)
+            state.restore(mark.state, needs_all=mark.step is not None)
             return ""
         if edit.inputs:
             merge.refuse_other_case(edit.inputs)

@@ -32,27 +32,28 @@ from taskgraph._native.steps import Count
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.loop.comm import Comm
+from taskgraph.loop.comm.communicator import Comm
+from taskgraph.loop.comm.methods import StepRange
+from taskgraph.loop.comm.missing import hint
 from taskgraph.loop.logs import Logs, Piece
 from taskgraph.loop.mark import Mark
-from taskgraph.loop.methods import StepRange
-from taskgraph.loop.missing import hint
+from taskgraph.loop.process import settings
 from taskgraph.loop.program import Program
 from taskgraph.loop.provenance import Edit
+from taskgraph.loop.sandbox.executors import wait_for_calls
+from taskgraph.loop.sandbox.kept_files import keep_files, release_files
+from taskgraph.loop.sandbox.recording import CONTENT, Recording, known_to, record_thread
+from taskgraph.loop.sandbox.undone_files import allow_files, explain, hide_files, refuse_files
+from taskgraph.loop.sandbox.world import forbid_world
 from taskgraph.loop.scheduler import Scheduler, working_directory
-from taskgraph.loop.state import figures, generators, settings
-from taskgraph.loop.state.executors import wait_for_calls
-from taskgraph.loop.state.first_answers import CONTENT, FirstAnswers, answer_thread, known_to
+from taskgraph.loop.state import figures, random_state
 from taskgraph.loop.state.packed import Large, Packed, Places
 from taskgraph.loop.state.pickling import dumps, loads
-from taskgraph.loop.state.side_effects import keep_files, release_files
-from taskgraph.loop.state.undone_files import allow_files, explain, hide_files, refuse_files
 from taskgraph.loop.steps import Steps
 from taskgraph.loop.task_state import TaskState, from_snapshot, to_snapshot
 from taskgraph.loop.trail import MOST_BYTES, Trail
 from taskgraph.loop.transcript import Transcript
 from taskgraph.loop.turns import Dropped, TurnThread
-from taskgraph.loop.world import forbid_world
 from taskgraph.program.context import Context
 from taskgraph.program.framework import Framework, SavedParts
 from taskgraph.program.task import Task
@@ -109,7 +110,7 @@ class LoopTask(Task):
         self._has_warned = self._has_warned_of_state = False
         self._may_have_changed = False
         self._edit = Edit()
-        self._then = TaskState(generators.first(config.seed, task_id))
+        self._then = TaskState(random_state.first(config.seed, task_id))
         if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
         self._places = Places()
@@ -145,7 +146,7 @@ class LoopTask(Task):
         self._at_end = then.at_end
         self.mailbox.steps, self._steps_before_loop = then.steps
         self._trail = Trail(() if self._starts_live else then.received, then.marks)
-        self._answers = FirstAnswers(then.answers or known_to(self.id, self._program.answers))
+        self._answers = Recording(then.answers or known_to(self.id, self._program.answers))
         for path in self._edit.files if self._may_have_changed else ():
             self._answers.forget(CONTENT + path)
         self._refusal: UsageError | None = None
@@ -193,14 +194,14 @@ class LoopTask(Task):
             if not self._replays:  # no snapshot says what it has found
                 refuse_files(threading.get_ident())
                 keep_files(threading.get_ident(), only_reads=True)
-        answer_thread(threading.get_ident(), self._answers)
+        record_thread(threading.get_ident(), self._answers)
         self._program.answers[self.id] = self._answers
         self._program.num_runs += 1
         self._program.restarted = 0
         for set_ in self._settings:
             set_()
         align_arrays(with_zeros=True)
-        generators.seed_thread(self._then.first_random, self.id)
+        random_state.seed_thread(self._then.first_random, self.id)
         if self._replays:
             keep_files(threading.get_ident())
         else:
@@ -229,7 +230,7 @@ class LoopTask(Task):
     def _call(self) -> object:
         """Call the function of the program, and return its result."""
         forbid_world(threading.get_ident())
-        self._program.start_method.put_back()
+        self._program.start_method.restore()
         if self._then.modules and self._then.imported is None:
             self._program.late_imports.repeats_names = False
         self._program.late_imports.begin(self.id, self._then.modules, Comm)
@@ -375,7 +376,7 @@ class LoopTask(Task):
         self.take_variables()  # its loggers are among them
         self._end_transcript()
         for one in self._program.settings:
-            one.put_back()
+            one.restore()
         self.close()
         self._start_again()
 
@@ -481,11 +482,11 @@ class LoopTask(Task):
             return
         others_figures = figures.take()
         self.take_variables()
-        figures.put_back(self.figures)
+        figures.switch_to(self.figures)
         try:
             yield
         finally:
-            figures.put_back(others_figures)
+            figures.switch_to(others_figures)
             if other is not None:
                 self._program.private.let_run(other)
 
@@ -624,7 +625,7 @@ class LoopTask(Task):
             self._at_end = None
         if self._replays and place < len(self._trail.marks):
             mark = self._trail.marks[place]
-            self._put_back(steps, mark)
+            self._restore(steps, mark)
             if self._may_have_changed:  # the next restart shall find what fits the program as it is now
                 now = mark._replace(state=steps.take().frozen(), start=steps.start, steps=steps.count.steps)
                 self._trail.marks[place] = now
@@ -633,16 +634,16 @@ class LoopTask(Task):
                     self.count, self._first_step = steps.count, steps.first
                 self._trail.enter_again(steps, place, len(self._trail.received) - len(self._again))
             return mark.step
-        mark = steps.mark(state, generators.take())
+        mark = steps.mark(state, random_state.take())
         if self._replays:
             if self._again:
                 raise UsageError(_OTHERWISE.format(self.id, "fewer"))
             assert self._then.next_step is not None
             mark = self._then.next_step
-            self._put_back(steps, mark)
+            self._restore(steps, mark)
             if self._then.directory is not None:
                 os.chdir(self._then.directory)
-            self._program.late_imports.put_back(self.id, self._then.imported or ())
+            self._program.late_imports.restore(self.id, self._then.imported or ())
             self._replays = False
             self._begin_transcript(self._then.time)
             release_files(threading.get_ident())
@@ -707,19 +708,19 @@ class LoopTask(Task):
         self.mailbox.is_live = not (self._replays or self._trail.is_recorded or self._is_transcribed)
         align_arrays(with_zeros=not self.is_in_loop)
 
-    def _put_back(self, steps: Steps, mark: Mark) -> None:
+    def _restore(self, steps: Steps, mark: Mark) -> None:
         self._program.libraries.load(self._then.libraries)
         if self._may_have_changed:
             _check_program(steps, mark)
         else:
             steps.count.steps = mark.steps
         try:
-            changes = steps.put_back(mark, self._edit if self._may_have_changed else None)
+            changes = steps.restore(mark, self._edit if self._may_have_changed else None)
         except UsageError as error:
             raise UsageError(f"{error}{_CHANGED if self._may_have_changed else ''}") from None
         if self.id in self._edit.listing:
             self._program.list_changes(self.id, changes)
-        generators.put_back(mark.random)
+        random_state.restore(mark.random)
 
     def at_step(self) -> None:
         """Wait before a step, if a boundary is due."""
@@ -732,7 +733,7 @@ class LoopTask(Task):
             print(steps.listing(), file=sys.stderr)
         if self._trail.needs_mark():
             now = steps.take().frozen()
-            self._trail.set_mark(steps.mark(now, generators.take()))
+            self._trail.set_mark(steps.mark(now, random_state.take()))
             self._refusal = None  # it concerned a loop within this one
         self._transcribe(Transcript.step, steps.checksums)
         if self._trail.may_stop:
@@ -752,7 +753,7 @@ class LoopTask(Task):
             return
         if isinstance(state, UsageError):
             self._refusal, state = state, Packed()
-        mark = steps.mark(state, generators.take(), is_over=True)
+        mark = steps.mark(state, random_state.take(), is_over=True)
         self._trail.end(mark)
         if state.table:
             self._note_end(mark)

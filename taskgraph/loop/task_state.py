@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.loop.mark import Mark
 from taskgraph.loop.provenance import Edit
-from taskgraph.loop.state import generators
-from taskgraph.loop.state.first_answers import Answers
+from taskgraph.loop.sandbox.recording import Answers
+from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Large, Packed, Places
 from taskgraph.loop.state.pickling import pack, unpack
 
@@ -48,7 +48,7 @@ class TaskState(NamedTuple):
     libraries
         The libraries with variables of the task that were loaded since the job began.
     answers
-        What the function has found in files outside of its loops (`FirstAnswers`).
+        What the function has found in files outside of its loops (`Recording`).
     loggers
         The names of the loggers that exist since the job began.
     time
@@ -65,7 +65,7 @@ class TaskState(NamedTuple):
         If the function has returned and the job has checkpoints: the state at the end of its last loop, or None.
     """
 
-    first_random: generators.States
+    first_random: random_state.States
     has_returned: bool = False
     result: object = None
     mailbox: Any = None

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
-from taskgraph.loop.state.fingerprint import checksum
+from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.tensors import arrays_of
 
 MOST_ENTRIES = 32

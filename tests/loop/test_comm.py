@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.grid import balanced
-from taskgraph.loop.requests import Request
+from taskgraph.loop.comm.grid import balanced
+from taskgraph.loop.comm.requests import Request
 from taskgraph.testing import spmd
 
 REDUCTIONS = """

@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from taskgraph.loop.state import liveness
+from taskgraph.loop.cpython import flow
 
 FOUND = types.SimpleNamespace()
 
@@ -25,14 +25,14 @@ class Head:
         self.left = 3
 
     def __iter__(self):
-        FOUND.is_loop = liveness.is_loop(self.frame.f_code, self.frame.f_lasti)
+        FOUND.is_loop = flow.is_loop(self.frame.f_code, self.frame.f_lasti)
         return self
 
     def __next__(self):
         self.at = self.frame.f_lasti
         place = self.frame.f_code, self.at
-        FOUND.alive, FOUND.rebound = liveness.live_after(*place), liveness.rebound_after(*place)
-        FOUND.may_be_left = liveness.may_be_left_otherwise(*place)
+        FOUND.alive, FOUND.rebound = flow.live_after(*place), flow.rebound_after(*place)
+        FOUND.may_be_left = flow.may_be_left_otherwise(*place)
         if not self.left:
             FOUND.is_left = self.frame = None
             raise StopIteration
@@ -41,7 +41,7 @@ class Head:
 
     def __del__(self):
         if self.frame is not None:
-            FOUND.is_left = not liveness.is_left_as_at_its_end(self.frame.f_code, self.at, self.frame.f_lasti)
+            FOUND.is_left = not flow.is_left_as_at_its_end(self.frame.f_code, self.at, self.frame.f_lasti)
 
 
 def reads_later():
@@ -180,7 +180,7 @@ def test_a_caller_may_catch_what_ends_the_loop():
 
     def calls(function):
         frame = sys._getframe(1)
-        FOUND.is_caught = liveness.may_catch(frame.f_code, frame.f_lasti)
+        FOUND.is_caught = flow.may_catch(frame.f_code, frame.f_lasti)
         function()
 
     catches_it()

@@ -26,9 +26,9 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.loop.logs import Logs
-from taskgraph.loop.state import file_times
-from taskgraph.loop.state.side_effects import keep_files, release_files
-from taskgraph.loop.state.undone_files import allow_files, hide_files
+from taskgraph.loop.sandbox import file_times
+from taskgraph.loop.sandbox.kept_files import keep_files, release_files
+from taskgraph.loop.sandbox.undone_files import allow_files, hide_files
 
 STEPS = 9
 

@@ -11,7 +11,7 @@ import numpy as np
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from taskgraph.loop.state import generators
+from taskgraph.loop.state import random_state
 
 DRAWS = {
     "random": random.random,
@@ -34,21 +34,21 @@ def draw(names):
 @example([(0, ["seed", "rand", "rand"]), (0, ["seed", "randn"]), (1, ["randn"])])
 @example([(0, ["reseed", "random", "random"]), (0, ["reseed", "gauss"]), (1, ["gauss"])])
 def test_tasks_that_take_turns_draw_the_numbers_that_each_would_draw_alone(turns):
-    before = generators.take()
+    before = random_state.take()
     alone, together = [[], []], [[], []]
     for task in range(2):
-        python, numpy, _ = generators.first(0, task)
+        python, numpy, _ = random_state.first(0, task)
         random.setstate(python)
         np.random.set_state(numpy)
         for whose, names in turns:
             if whose == task:
                 alone[task] += draw(names)
-    states = [generators.first(0, task) for task in range(2)]
+    states = [random_state.first(0, task) for task in range(2)]
     for whose, names in turns:
-        generators.put_back(states[whose])
+        random_state.restore(states[whose])
         together[whose] += draw(names)
-        states[whose] = generators.take()
-    generators.put_back(before)
+        states[whose] = random_state.take()
+    random_state.restore(before)
     assert together == alone
 
 

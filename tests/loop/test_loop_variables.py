@@ -18,7 +18,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.loop import scheduler
 from taskgraph.loop.state.by_name import NotKept
-from taskgraph.loop.state.reach import LONGEST_PATH, reach
+from taskgraph.loop.state.walk import LONGEST_PATH, reach
 
 STEPS = 9
 

@@ -8,9 +8,9 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.state.packed import LARGE, Places
 from taskgraph.loop.state.pickling import pack, unpack
-from taskgraph.loop.state.private import PrivateValues
 from taskgraph.loop.state.snapshot import LoopState
 
 

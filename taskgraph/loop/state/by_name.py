@@ -22,8 +22,8 @@ import numpy as np
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.errors import UsageError
+from taskgraph.loop.cpython.flow import assigned_after
 from taskgraph.loop.state.kinds import is_refused_by_pickle
-from taskgraph.loop.state.liveness import assigned_after
 from taskgraph.program.bytecode import instructions_of
 
 _LONGEST = 10_000

@@ -12,10 +12,10 @@ from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from taskgraph._native.caches import remember
+from taskgraph.loop.cpython.flow import assigned
 from taskgraph.loop.state.attributes import ATOMS
-from taskgraph.loop.state.fingerprint import Prints, differing, fingerprint
+from taskgraph.loop.state.digest import Prints, differing, fingerprint
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.liveness import assigned
 from taskgraph.loop.state.origin import is_of_program
 
 
@@ -56,7 +56,7 @@ def results_for(functions: Mapping[str, Any], objects: Container[int] | None) ->
     ]
 
 
-def put_back_results(functions: Mapping[str, Any], results: Iterable[Result]) -> None:
+def restore_results(functions: Mapping[str, Any], results: Iterable[Result]) -> None:
     """Let the functions remember these results again."""
     for path, arguments, keywords, result in results:
         if path in functions:

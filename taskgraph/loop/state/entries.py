@@ -18,8 +18,8 @@ import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
+from taskgraph.loop.state.digest import checksum, checksum_of_content
 from taskgraph.loop.state.figures import is_whole
-from taskgraph.loop.state.fingerprint import checksum, checksum_of_content
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of
 from taskgraph.loop.state.origin import is_of_library

@@ -20,7 +20,7 @@ def take() -> Managers:
     return OrderedDict() if pyplot is None else pyplot.Gcf.figs
 
 
-def put_back(managers: Managers) -> None:
+def switch_to(managers: Managers) -> None:
     """Let pyplot have these figures."""
     pyplot: Any = sys.modules.get("matplotlib._pylab_helpers")
     if pyplot is not None:

@@ -11,9 +11,9 @@ import collections
 import numpy as np
 
 from taskgraph.loop.state.attributes import attributes_of
-from taskgraph.loop.state.fingerprint import checksum
+from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kinds import OBJECT
-from taskgraph.loop.state.reach import reach
+from taskgraph.loop.state.walk import reach
 
 _PLAIN = (int, str, bytes, type(None))
 

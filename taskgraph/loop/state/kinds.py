@@ -34,6 +34,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.sets import fill_set, layout_of
+from taskgraph.loop.sandbox.databases import path_of
 from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
     ATOMS,
@@ -49,7 +50,6 @@ from taskgraph.loop.state.attributes import (
     slots_of,
 )
 from taskgraph.loop.state.comparison import is_same
-from taskgraph.loop.state.databases import path_of
 from taskgraph.loop.state.files import (
     CSV_READER,
     FILE_TO_READ,
@@ -61,11 +61,11 @@ from taskgraph.loop.state.files import (
     is_for_reading,
     is_standard_stream,
 )
-from taskgraph.loop.state.generators import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
+from taskgraph.loop.state.generators import SUSPENDED
 from taskgraph.loop.state.iterators import ITERATOR
 from taskgraph.loop.state.kind import Kind, Memory, Parts
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
-from taskgraph.loop.state.suspended import SUSPENDED
+from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.loop.state.tables import checksum_of_table, columns_of, is_of_pandas
 from taskgraph.loop.state.tensors import TENSOR, state_dict_of
 from taskgraph.loop.state.views import base_of

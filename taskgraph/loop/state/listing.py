@@ -10,9 +10,9 @@ import numpy as np
 
 from taskgraph.loop.state.attributes import ATOMS
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.reach import reach
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of
+from taskgraph.loop.state.walk import reach
 
 _MOST = 40
 

@@ -82,6 +82,9 @@ _WITH_OWN_FILES = frozenset({
 })  # fmt: skip
 """Packages and modules that open and look for files of their own."""
 
+_BETWEEN = tuple(f"taskgraph.loop.{name}." for name in ("state", "sandbox", "process", "adapters"))
+"""Our functions that the program calls in place of those of Python."""
+
 
 def frame_of_program() -> types.FrameType | None:
     """Return the frame of the program that has called this function, perhaps through a library.
@@ -93,7 +96,7 @@ def frame_of_program() -> types.FrameType | None:
     frame: types.FrameType | None = sys._getframe(1)
     while frame is not None and not is_of_program(module := str(frame.f_globals.get("__name__"))):
         is_own = not _WITH_OWN_FILES.isdisjoint((module, module.partition(".")[0]))
-        if is_own and not module.startswith("taskgraph.loop.state."):
+        if is_own and not module.startswith(_BETWEEN):
             return None
         frame = frame.f_back
     return frame

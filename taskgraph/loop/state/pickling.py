@@ -27,20 +27,20 @@ from numpy.typing import NDArray
 
 from taskgraph._native.atoms import SkipsAtoms, checksum_of_atoms
 from taskgraph._native.sets import fill_set, layout_of
+from taskgraph.loop.cpython.flow import assigned
 from taskgraph.loop.state.attributes import array_attributes
+from taskgraph.loop.state.constants import reduce_of_library
 from taskgraph.loop.state.dict_views import reduce_dict_view
 from taskgraph.loop.state.files import reduce_file, reduce_reader
+from taskgraph.loop.state.generators import reduce_generator
 from taskgraph.loop.state.kinds import reduced
-from taskgraph.loop.state.libraries.objects import reduce_of_library
-from taskgraph.loop.state.liveness import assigned
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.loop.state.packed import Large, Packed, from_parts, is_large
-from taskgraph.loop.state.reach import Unkeepable
-from taskgraph.loop.state.suspended import reduce_generator
 from taskgraph.loop.state.tables import reduce_table
 from taskgraph.loop.state.tensor_hooks import hooks_of, with_hooks
 from taskgraph.loop.state.tensors import Storages, reduce_loader, reduce_tensor
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
+from taskgraph.loop.state.walk import Unkeepable
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
 from taskgraph.program.pickled_names import Unpickler, reduce_ours
 from taskgraph.program.pickled_names import find as find_ours

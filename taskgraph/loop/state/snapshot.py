@@ -22,26 +22,29 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph.loop.state import figures, generators, settings
+from taskgraph.loop.cpython.flow import code_within, live_after, rebound_after
+from taskgraph.loop.process import settings
+from taskgraph.loop.process.outside import Outside
+from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.process.process_wide import own_outputs
+from taskgraph.loop.sandbox.executors import wait_for_calls
+from taskgraph.loop.state import figures, random_state
 from taskgraph.loop.state.by_name import named_in_texts, not_kept
 from taskgraph.loop.state.cached_results import (
     OWN_CACHE,
     Result,
     cached_functions,
-    put_back_results,
+    restore_results,
     results_for,
     uses_variables_around,
 )
+from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.entries import Entry, Slot, assign, delete, entries_of
-from taskgraph.loop.state.executors import wait_for_calls
-from taskgraph.loop.state.fingerprint import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.form import form_of
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import BASE, HASHED, LOCK, OBJECT
 from taskgraph.loop.state.listing import listing
-from taskgraph.loop.state.liveness import code_within, live_after, rebound_after
 from taskgraph.loop.state.locks import is_held
-from taskgraph.loop.state.outside import Outside
 from taskgraph.loop.state.packed import Packed, is_large
 from taskgraph.loop.state.pickling import (
     ArrayContent,
@@ -51,13 +54,11 @@ from taskgraph.loop.state.pickling import (
     kept_alive,
     may_fail_to_load,
 )
-from taskgraph.loop.state.private import PrivateValues
-from taskgraph.loop.state.process_wide import own_outputs
-from taskgraph.loop.state.reach import INSTEAD, Unkeepable, reach
 from taskgraph.loop.state.table import with_table
 from taskgraph.loop.state.tensor_hooks import FirstHooks, is_handle, set_hooks
 from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
+from taskgraph.loop.state.walk import INSTEAD, Unkeepable, reach
 
 CONSTANT = 1 << 20
 """A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""
@@ -151,7 +152,7 @@ class LoopState:
         variables = self._variables()
         self._names = list(variables)
         modules: list[types.ModuleType] = []
-        roots = variables | generators.of_thread() | _made_outside(private) | _made_outputs(private, type(task))
+        roots = variables | random_state.of_thread() | _made_outside(private) | _made_outputs(private, type(task))
         for path, value, kind in reach(roots, (type(task),), modules=modules):
             if not (figures.is_whole(value) and value in private):  # a figure of the script is restored part by part
                 self._found[path] = value, kind
@@ -491,7 +492,7 @@ class LoopState:
                 return Unkeepable(path, f"an object that cannot be kept: {why}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
-    def put_back(self, state: Packed, needs_all: bool) -> None:
+    def restore(self, state: Packed, needs_all: bool) -> None:
         """Restore a state: fill the objects in place, and assign the variables.
 
         Parameters
@@ -503,7 +504,7 @@ class LoopState:
         added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
         if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
-        self.restore(saved)
+        self.apply(saved)
         now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
         changed = differing(saved.prints, self._fingerprint(now))
         if changed:
@@ -520,7 +521,7 @@ class LoopState:
         fixed = Saved._fields.index("hooks")
         return Saved._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
 
-    def restore(self, saved: Saved) -> None:
+    def apply(self, saved: Saved) -> None:
         """Fill the objects in place, and assign the variables. What the program does not have is left out."""
         for path, cls in saved.classes:
             if path in self._found:
@@ -528,11 +529,11 @@ class LoopState:
         known = self._private.objects
         outside, names = ([one for one in some if one[0] in known] for some in (saved.outside, saved.names))
         self._fill_outside(outside, names)
-        settings.put_back(saved.settings)
+        settings.restore(saved.settings)
         self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
         for tensor, tables in saved.hooks:
             set_hooks(tensor, tables)
-        put_back_results(self.outside.cached | self._inner_cached, saved.results)
+        restore_results(self.outside.cached | self._inner_cached, saved.results)
         figures.restore(saved.variables.get(figures.NAME, {}))
         for of, frame in self._named_frames():
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars

@@ -124,11 +124,11 @@ def keep_versions(tensors: Iterable[Any]) -> Callable[[], None]:
     torch: Any = sys.modules["torch"]
     versions = [torch.autograd.grad_mode._unsafe_preserve_version_counter(one) for one in tensors]
 
-    def put_back() -> None:
+    def restore() -> None:
         for one in versions:
             one.__exit__(None, None, None)
 
-    return put_back
+    return restore
 
 
 def set_gradient(tensor: Any, gradient: Any) -> None:

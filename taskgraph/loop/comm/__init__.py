@@ -1,0 +1,1 @@
+"""`comm`, and all that speaks the language of mpi4py."""

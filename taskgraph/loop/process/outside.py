@@ -1,0 +1,198 @@
+"""Find what lies outside of the function with the loop, and watch what the tasks of a process share there."""
+
+from __future__ import annotations
+
+import builtins
+import math
+import pickle
+import sys
+import types
+from collections.abc import Container, Iterable, Mapping, Sequence
+
+import numpy as np
+
+from taskgraph.loop.process.globals import Globals
+from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.process.purity import look_at_caches
+from taskgraph.loop.process.walks import reach_all, reach_outside
+from taskgraph.loop.state.cached_results import CachedObjects, cached_functions
+from taskgraph.loop.state.digest import Prints, differing, fingerprint
+from taskgraph.loop.state.files import STANDARD_STREAMS
+from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.kinds import AS_IT_IS, LOCK, OPAQUE, is_data, is_refused_by_pickle
+from taskgraph.loop.state.origin import is_class_of_function
+from taskgraph.loop.state.random_state import of_process
+from taskgraph.loop.state.walk import SharedByTasks, Unkeepable
+from taskgraph.program.bytecode import instructions_of
+
+
+class Outside:
+    """The variables outside of the function that the program uses, and all objects that they lead to.
+
+    Each task has its own values of most (`PrivateValues`). The others must stay as they are.
+
+    Parameters
+    ----------
+    top
+        The function that the job runs.
+    frames
+        Those of the functions around the loop.
+    leave_out
+        Types of objects to skip.
+    inside
+        The objects that belong to the function. Their methods are a part of the program.
+    modules
+        The modules that these objects refer to.
+    private
+        The values of the task that runs.
+
+    Attributes
+    ----------
+    objects
+        The objects, by path. They are the same in each process.
+    functions
+        The code of the functions that the program uses, each with the attributes of its module.
+    assigned
+        The names of the global variables that these functions assign.
+    variables
+        The variables that the program uses.
+    constants
+        The path of each global number that these functions use, and the number as text. Times do not count.
+    cached
+        The functions with a `functools.cache`, by path.
+    unlocks_arrays
+        Whether the program may make arrays writable.
+
+    Raises
+    ------
+    SharedByTasks
+        A cached function has a side effect.
+    """
+
+    def __init__(
+        self,
+        top: types.FunctionType,
+        frames: Sequence[types.FrameType],
+        leave_out: tuple[type, ...],
+        inside: Iterable[object],
+        modules: list[types.ModuleType],
+        private: PrivateValues,
+    ) -> None:
+        self._leave_out, self._private = leave_out, private
+        used = Globals(top.__module__)
+        used.add_function(top)
+        used.add_functions([*inside, *modules])
+        for one in frames:
+            used.add_code(one.f_code, one.f_globals)
+        self._reached = reach_all(used, modules, lambda roots: reach_outside(roots, leave_out, modules))
+        self.objects = self._reached.objects | _CONSTANTS | STANDARD_STREAMS | of_process()
+        self.variables = used.shared
+        self.constants = tuple((path, repr(one)) for path, one in used.values().items() if _is_constant(one))
+        self.functions, self.assigned = used.functions, used.assigned()
+        self.cached = cached_functions(used.values(), used.classes)
+        look_at_caches(self.cached)
+        _look_at_compiled(used.values(), self.assigned)
+        if "__subclasses__" in used.attributes:
+            _look_at_subclasses(used.classes)
+        self._caches = CachedObjects(self.objects, private)
+        self.unlocks_arrays = not used.attributes.isdisjoint(("writeable", "setflags"))
+
+    def begin(self) -> None:
+        """Begin to watch what must stay as it is."""
+        self._watched = {
+            path: value
+            for path, kind in self._reached.kinds.items()
+            if _may_change(kind) and (value := self._reached.objects.get(path)) is not None
+            if self._private.is_shared(value)
+        }
+        for path, value in self._watched.items():
+            if hasattr(type(value), "__next__") and not _can_be_pickled(value):
+                raise Unkeepable(path, "an iterator that cannot be copied: make it within each step, or use a list")
+        self._first = self._prints()
+
+    def unseen(self) -> list[str]:
+        """Return the objects of compiled libraries whose changes nobody would notice, because they cannot be copied."""
+        opaque = [one for one in self._watched.items() if self._reached.kinds[one[0]] is OPAQUE]
+        of_each_type = {(path, type(one)): one for path, one in (*opaque, *self._caches.results())}
+        return [
+            f"{path} ({cls.__name__})"
+            for (path, cls), value in of_each_type.items()
+            if _is_of_compiled_library(value) and is_refused_by_pickle(value)
+        ]
+
+    def _prints(self) -> Prints:
+        return fingerprint(self._watched, self._leave_out, shared=True, known=self._private)
+
+    def data(self) -> dict[str, int]:
+        """Return the first checksums of arrays, tensors and tables that must stay as they are, by path."""
+        return {path: number for path, number in self._first.items() if is_data(self.objects.get(path))}
+
+    def look_for_changes(self) -> None:
+        """Raise `SharedByTasks` if the loop has changed an object that must stay as it is."""
+        changed = differing(self._first, self._prints()) or self._caches.changed()
+        if changed and type(self.objects.get(changed[0])).__module__.startswith("numba."):
+            raise SharedByTasks(
+                changed[0],
+                "compiled by numba, and uses a global variable that the loop changes. After a failure it would be "
+                "compiled again, with another value: pass the value as an argument",
+            )
+        if changed:
+            raise SharedByTasks(
+                changed[0],
+                "changed by the loop, but lies outside of the function, where the tasks of a process share it: make "
+                "it, or a copy of it, within the function that has the loop, or pass it as an argument"
+                + (f". So are {', '.join(changed[1:10])}" if changed[1:] else ""),
+            )
+
+
+def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) -> None:
+    """Raise `SharedByTasks` if numba compiles the value of a global variable that the program assigns."""
+    for path, value in values.items():
+        function = getattr(value, "py_func", None) if type(value).__module__.startswith("numba.") else None
+        for one in instructions_of(function.__code__) if function else ():
+            name = str(one.argval)
+            if one.opname == "LOAD_GLOBAL" and name in assigned:
+                raise SharedByTasks(
+                    path,
+                    f"compiled by numba with the value that {name} has then, for all tasks of this process: pass "
+                    f"{name} as an argument",
+                )
+
+
+def _look_at_subclasses(classes: Mapping[str, type]) -> None:
+    """Raise `SharedByTasks` if a function has derived classes from one of these, which lie outside of it."""
+    for path, cls in classes.items():
+        subclasses: list[type] = type.__subclasses__(cls)
+        for one in subclasses:
+            if is_class_of_function(one):
+                raise SharedByTasks(
+                    path,
+                    f"a class whose __subclasses__() contains the {one.__name__} of each task of this process: define "
+                    f"{one.__name__} at module level",
+                )
+
+
+def _can_be_pickled(value: object) -> bool:
+    try:
+        pickle.dumps(value)
+    except Exception:
+        return False
+    return True
+
+
+def _is_constant(value: object) -> bool:
+    """Return whether a value is a number, and not the time, in seconds or nanoseconds since 1970."""
+    return isinstance(value, int | float) and not (1e9 < value < 1e10 or 1e18 < value < 1e19)
+
+
+_CONSTANTS: dict[str, object] = {"np.nan": np.nan, "math.nan": math.nan, "vars(builtins)": vars(builtins)}
+"""Objects that a program may compare by ``is``."""
+
+
+def _is_of_compiled_library(value: object) -> bool:
+    package = type(value).__module__.partition(".")[0]
+    return package == "ctypes" or not (package in sys.stdlib_module_names or package == "mpi4py")
+
+
+def _may_change(kind: Kind) -> bool:
+    return not (kind in (AS_IT_IS, LOCK) or kind.is_fixed)

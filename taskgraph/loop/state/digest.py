@@ -1,0 +1,151 @@
+"""Compute checksums of all objects that a loop can reach.
+
+A snapshot contains these checksums, and they are compared after a restore. If the snapshot has missed an object, the
+user gets an error with its name, and not a wrong result.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+from collections.abc import Container, Mapping
+from typing import Any
+from weakref import ProxyTypes
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph.loop.process.walks import reach_outside
+from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
+from taskgraph.loop.state.figures import is_whole
+from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED
+from taskgraph.loop.state.random_state import is_of_process
+from taskgraph.loop.state.tables import checksum_of_table, is_of_pandas
+from taskgraph.loop.state.tensors import TENSOR, arrays_of
+from taskgraph.loop.state.views import offset_of
+from taskgraph.loop.state.walk import Walk
+
+Prints = Mapping[str, int]
+"""A checksum for each path."""
+
+
+def fingerprint(
+    roots: Mapping[str, object],
+    leave_out: tuple[type, ...],
+    arrays: Mapping[int, int] | None = None,
+    *,
+    shared: bool = False,
+    known: Container[object] = (),
+) -> dict[str, int]:
+    """Return a checksum of each object that can be reached, without the objects that it refers to.
+
+    Parameters
+    ----------
+    roots
+        Objects by name.
+    leave_out
+        Types of objects to skip.
+    arrays
+        Checksums of arrays, by the id of the array. All other arrays count as 0. None: compute those of all arrays, and
+        of the states of iterators and of the program's own generators of random numbers.
+    shared
+        Whether the objects lie outside of the function (`reach_outside`).
+    known
+        Objects to skip.
+    """
+    atoms = {path: value for path, value in roots.items() if type(value) not in ProxyTypes and isinstance(value, ATOMS)}
+    found = {path: checksum(value) for path, value in atoms.items()}
+    walk = reach_outside(roots, leave_out, known=known) if shared else _WalkWithoutCaches(leave_out).over(roots)
+    for path, value, kind in walk:
+        if path.endswith(BASE) or (not shared and is_whole(value)):
+            continue
+        if isinstance(value, np.ndarray):
+            content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
+            found[path] = content ^ offset_of(value)
+        elif arrays is not None or not kind.has_hidden_state:
+            found[path] = _checksum_of(value, kind, shared)
+        elif not is_of_process(value):
+            found[path] = checksum(kind.content(value))
+        if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
+            found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
+    return found
+
+
+def checksum_of_content(value: Any, kind: Kind) -> int:
+    """Return a checksum of all that an object contains itself, without the objects that it refers to."""
+    if isinstance(value, np.ndarray):
+        return _checksum_of_array(value, False)
+    if kind.has_hidden_state:
+        return 0 if is_of_process(value) else checksum(kind.content(value))
+    return checksum(kind.content(value)) if kind is MEMORY else _checksum_of(value, kind, False)
+
+
+class _WalkWithoutCaches(Walk):
+    def _attributes_of(self, value: object) -> dict[str, object]:
+        return attributes_without_caches(value)
+
+
+def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
+    """Return a checksum of an array, without the objects that it refers to: their addresses differ after a restart."""
+    if shared or array.dtype != object:
+        return checksum(array)
+    return checksum([one if isinstance(one, ATOMS) else checksum_of_atoms((one,)) for one in np.asarray(array).flat])
+
+
+def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
+    """Return a checksum of the numbers and the text among the parts of an object, or of its type."""
+    if kind is TENSOR:
+        return checksum([checksum(part) for part in arrays_of(value)])
+    if kind is OPAQUE:
+        return checksum(kind.content(value))
+    inner = value
+    if kind is OBJECT:
+        inner = lasting_attributes(value) if shared else attributes_without_caches(value)
+    elif kind is REDUCED:  # its attributes may contain caches
+        inner = kind.content(value)
+    if plain := checksum_of_atoms(inner):
+        return plain
+    if kind is OBJECT or kind is REDUCED:
+        parts = (
+            list(inner.values()) if isinstance(inner, dict) else list(inner) if isinstance(inner, tuple) else [inner]
+        )
+    else:
+        parts = [part for _, part in kind.parts(value)]
+    if shared and isinstance(value, set):
+        parts.append(repr(sorted(map(repr, value))))
+    elif shared and not parts:
+        parts.append(repr(kind.content(value)))
+    return checksum([part for part in parts if isinstance(part, ATOMS)] or type(value).__name__)
+
+
+def checksum_of_data(value: Any) -> int:
+    """Return a checksum of an array, a tensor or a table."""
+    if is_of_pandas(type(value)):
+        return checksum_of_table(value)
+    return checksum(value if isinstance(value, np.ndarray) else [checksum(part) for part in arrays_of(value)])
+
+
+def differing(before: Prints, after: Prints) -> list[str]:
+    """Return the paths whose checksums differ."""
+    return [path for path in {**before, **after} if before.get(path) != after.get(path)]
+
+
+def checksum(value: Any) -> int:
+    """Return a checksum of an array, or of the printed form of another object."""
+    if type(value).__module__ == "torch":  # the state of a generator
+        value = value.numpy()
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        lead = repr((value.shape, value.dtype.str)).encode()
+        flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+        return xxhash.xxh3_64_intdigest(lead) ^ (xxhash.xxh3_64_intdigest(flat.data) if flat.size else 0)
+    try:
+        text = repr(value)
+    except ValueError:  # Python refuses to print an integer of more than 4300 digits
+        is_sequence = isinstance(value, list | tuple)
+        text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
+    if "<code object " in text:
+        text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
+    return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
