@@ -69,7 +69,7 @@ def run(messenger):
     scheduler.join(
         SimpleNamespace(
             id=1,
-            thread=SimpleNamespace(is_done=True),
+            thread=SimpleNamespace(is_done=True, is_interrupted=False),
             waits_for_boundary=False,
             mailbox=SimpleNamespace(steps=0, unread_collective=None),
         ),
@@ -104,7 +104,7 @@ def test_a_task_whose_value_comes_at_once_does_not_pause_although_there_is_a_pro
 
     task = SimpleNamespace(
         id=1,
-        thread=SimpleNamespace(is_done=False, resume=wait_for_a_value),
+        thread=SimpleNamespace(is_done=False, is_interrupted=False, resume=wait_for_a_value),
         take_variables=lambda: None,
         waits_for_boundary=False,
         directory=None,
@@ -133,7 +133,7 @@ def test_the_work_of_other_tasks_of_the_rank_is_no_cost_of_a_boundary(monkeypatc
 
         task = SimpleNamespace(id=number, waits_for_boundary=False, take_state=lambda: True, directory=None)
         task.take_variables = lambda: None
-        task.thread = SimpleNamespace(is_done=False, resume=run_a_step, pause=lambda: None)
+        task.thread = SimpleNamespace(is_done=False, is_interrupted=False, resume=run_a_step, pause=lambda: None)
         task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
         task.random, task.figures, task.streams = random_state.take(), figures.take(), (sys.stdout, sys.stderr)
         return task

@@ -48,7 +48,7 @@ def step_named(done):
 
 
 def assert_resumes_at(step, folder):
-    with started("python", folder, "nothing") as job:
+    with started("python", folder, "nothing", resume="changed") as job:  # it has another command line
         done = job.finish(LIMIT_S)
     assert done.stdout.splitlines() == [*(f"step {number}" for number in range(step, 12)), TOTAL], done
 
