@@ -26,8 +26,7 @@ RECIPE := pyproject.toml setup.py $(wildcard buildsystem/*)
 # PyTorch for the CPU alone (2.13.0+cpu) matches this too, and pip prefers it where it finds it.
 TORCH := torch==2.13.0
 
-# One more than two cores, because many tests wait for a lease or a launcher.
-JOBS := 3
+JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
 .PHONY: build demo test lint types tests soak-test torch-test cluster-test clean

@@ -54,13 +54,17 @@ def test_an_example_is_no_longer_than_its_twin_in_mpi4py(name):
     assert lines(EXAMPLES / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")
 
 
-@pytest.mark.soak_except(2, 5)
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_prints_the_same_as_its_twin_in_mpi4py(name):
     example, twin = EXAMPLES / f"{name}.py", EXAMPLES / "mpi4py" / f"{name}.py"
     printed = under_mpirun(example, ranks=3, ulfm=True)
     assert re.fullmatch(rf"{name}: .+\n", printed)
     assert printed == under_mpirun(twin, ranks=2)
+
+
+def test_the_example_with_pytorch_reaches_the_accuracy_that_it_asserts():
+    assert re.fullmatch(r"train: test accuracy .+\n", under_mpirun(EXAMPLES / "train.py", ranks=2))
 
 
 @cache

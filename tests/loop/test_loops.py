@@ -284,6 +284,7 @@ OUTSIDE = """
 """
 
 
+@pytest.mark.soak
 def test_variables_at_module_level_survive_with_their_task(mpirun):
     whole = mpirun.run(OUTSIDE, ranks=3)
     killed = mpirun.run(OUTSIDE, ranks=3, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=200"})

@@ -69,6 +69,7 @@ def test_a_job_that_lost_a_rank_and_ends_in_an_outage_ends_when_etcd_is_back(mpi
     assert_right(job.finish(LIMIT_S), 20)
 
 
+@pytest.mark.soak
 def test_a_failure_that_etcd_does_not_come_back_for_ends_the_job_with_that_message(mpirun, users):
     job = start(mpirun, users, 200, 0.05, "1:30:signal=9", ETCD_LOST_AFTER_S="2")
     job.wait_for_line("epoch 5$", LIMIT_S)

@@ -250,6 +250,7 @@ def test_a_graph_that_changed_before_the_failure_is_not_asked_about_after_it(mpi
     assert len(proof.ends) == 3, done
 
 
+@pytest.mark.soak
 def test_a_fault_hits_once_however_often_its_epoch_is_run(mpirun, tmp_path, without):
     proof, done = run(
         mpirun, tmp_path / "proof", kill_keeper(rank=0, epoch=5), kill_at(3, 5, "send"), kill_at(2, 5, "recovery.left")
