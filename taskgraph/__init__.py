@@ -9,7 +9,9 @@ import logging
 from taskgraph import testing
 from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, UsageError
 from taskgraph.job import Job, TaskBuilder
+from taskgraph.loop.comm.communicator import Comm
 from taskgraph.loop.run import run
+from taskgraph.loop.state.register import register, register_global, scratch
 from taskgraph.program import topology
 from taskgraph.program.channel import InboundChannel, OutboundChannel
 from taskgraph.program.context import Context
@@ -18,6 +20,7 @@ from taskgraph.program.task import Task
 from taskgraph.runtime.checkpoints.loading import load_checkpoint
 
 __all__ = [
+    "Comm",
     "Context",
     "CoordinatorError",
     "Framework",
@@ -31,7 +34,10 @@ __all__ = [
     "UsageError",
     "__version__",
     "load_checkpoint",
+    "register",
+    "register_global",
     "run",
+    "scratch",
     "testing",
     "topology",
 ]

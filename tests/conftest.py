@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from taskgraph.loop.sandbox import audit
 from taskgraph.testing import spmd
 
 settings.register_profile("no time limits", deadline=None)  # a busy machine is no failure
@@ -78,3 +79,10 @@ def mpirun() -> Iterator[Jobs]:
             left += job.settle(2.0)  # another job that ends at this moment may still have files
             job.end()
     assert not left, "the test left behind: " + "; ".join(left)
+
+
+@pytest.fixture(autouse=True)
+def no_files_of_other_tests() -> None:
+    """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
+    audit._read.clear()
+    audit._overwritten.clear()

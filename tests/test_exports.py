@@ -9,6 +9,7 @@ from importlib import metadata
 import taskgraph
 
 PUBLIC = {
+    "Comm",
     "Context",
     "CoordinatorError",
     "Framework",
@@ -22,7 +23,10 @@ PUBLIC = {
     "UsageError",
     "__version__",
     "load_checkpoint",
+    "register",
+    "register_global",
     "run",
+    "scratch",
     "testing",
     "topology",
 }

@@ -130,6 +130,24 @@ def test_no_part_of_run_imports_a_higher_one():
     assert not upwards
 
 
+ADAPTERS = {path.stem for path in (PACKAGE / "loop" / "adapters").glob("[!_]*.py")}
+
+
+def test_only_its_adapter_names_a_library():
+    names = re.compile(rf"\b({'|'.join(ADAPTERS)}|pytorch|pyplot|param_groups)\b", re.IGNORECASE)
+    others = [path for path in (PACKAGE / "loop").rglob("*.py") if path.parent.name != "adapters"]
+    assert not [f"{path.name}: {name}" for path in others for name in names.findall(path.read_text(encoding="utf-8"))]
+
+
+def test_no_module_imports_an_adapter():
+    assert not [one for others in imports().values() for one in others if one.startswith("taskgraph.loop.adapters.")]
+
+
+def test_the_page_of_libraries_has_each_adapter():
+    page = (ROOT / "docs" / "libraries.md").read_text(encoding="utf-8").partition("| library | adapter |")[2]
+    assert set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| (.*?) \|", page, re.MULTILINE)))) == ADAPTERS
+
+
 def test_nothing_in_the_package_imports_the_package_as_a_whole():
     assert not [module for module, others in imports().items() if "taskgraph" in others]
 

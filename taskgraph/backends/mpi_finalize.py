@@ -31,9 +31,13 @@ class _Finalize:
     def replace_in(self, mpi: ModuleType) -> None:
         """Replace the function, also where ``from mpi4py.MPI import Finalize`` has put it."""
         self.original = self.original or mpi.Finalize
-        for module in [mpi, *sys.modules.values()]:
-            if type(module) is ModuleType and vars(module).get("Finalize") is self.original:
-                vars(module)["Finalize"] = Finalize
+        _replace(self.original, Finalize, mpi)
+
+
+def _replace(old: object, new: object, mpi: ModuleType) -> None:
+    for module in [mpi, *sys.modules.values()]:
+        if type(module) is ModuleType and module.__name__ != __name__ and vars(module).get("Finalize") is old:
+            vars(module)["Finalize"] = new
 
 
 _state = _Finalize()
@@ -75,6 +79,12 @@ def replace_finalize() -> None:
     """Replace the function now, if MPI is imported."""
     if _MODULE in sys.modules:
         _state.replace_in(sys.modules[_MODULE])
+
+
+def restore_finalize() -> None:
+    """Let the program have the original again after a job, unless that would wait for a dead rank."""
+    if _state.original is not None and not (_state.num_jobs or _state.would_hang):
+        _replace(Finalize, _state.original, sys.modules[_MODULE])
 
 
 @contextmanager

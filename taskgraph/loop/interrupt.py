@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from functools import partial
 
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.turns import TurnThread
 
 
@@ -34,9 +36,8 @@ class Interrupt:
         self.is_active = False
         self.uncaught: KeyboardInterrupt | None = None
 
-    @contextmanager
-    def passed_to(self, threads: Callable[[], Iterable[TurnThread]]) -> Iterator[None]:
-        """Pass SIGINT on to these threads within this context, unless the program has a handler of its own."""
+    def pass_to(self, threads: Callable[[], Iterable[TurnThread]]) -> None:
+        """Pass SIGINT on to these threads during the job, unless the program has a handler of its own."""
 
         def handle(number: int, frame: object) -> None:
             running = [thread for thread in threads() if thread.ident and not thread.is_done]
@@ -48,11 +49,6 @@ class Interrupt:
                 thread.interrupt()
 
         is_main = threading.current_thread() is threading.main_thread()
-        if not is_main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
-            yield
-            return
-        signal.signal(signal.SIGINT, handle)
-        try:
-            yield
-        finally:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
+        if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            before = signal.signal(signal.SIGINT, handle)
+            patches.note(When.JOB, "signal.SIGINT", partial(signal.signal, signal.SIGINT, before))

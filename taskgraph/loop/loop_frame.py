@@ -1,6 +1,6 @@
 """Find the frame of the loop that gets its steps from ``comm.steps``.
 
-Between a loop and its steps there may be a progress bar, as in ``for step in tqdm(comm.steps(n))``, since a restarted
+Between a loop and its steps there may be a progress bar, as in ``for step in track(comm.steps(n))``, since a restarted
 function makes it anew. The loop may also be in a generator, if another loop takes its values. Whatever else stands in
 between, such as `enumerate`, has counted or collected something that a restart would lose.
 """
@@ -12,11 +12,12 @@ import inspect
 import types
 
 from taskgraph.loop.cpython.flow import is_loop, iterated_over
-from taskgraph.loop.state.kinds import is_of_bar
+from taskgraph.loop.state.adapter import is_of_bar, load_adapters
 
 
 def loop_frame(caller: types.FrameType) -> types.FrameType | None:
     """Return the frame of the loop for which `caller` asks for the steps. None: there is something in between."""
+    load_adapters()
     frame: types.FrameType | None = caller
     if _is_of_bar(caller):
         frame = _behind_bar(caller)

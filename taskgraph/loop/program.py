@@ -145,7 +145,8 @@ class Program:
                 self._warned_of.add(one)
                 log.warning(
                     "%s cannot be copied. The tasks of a process share it, and a task that moves finds that of another "
-                    "process: the loop must not change it",
+                    "process: the loop must not change it. Say how to keep it by tg.register, or by tg.scratch that "
+                    "the result does not depend on it",
                     one,
                 )
 

@@ -21,6 +21,7 @@ from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.cpython.flow import code_within
+from taskgraph.loop.sandbox.audit import files_overwritten, files_read
 from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.runtime.host.supervised import SupervisedAttempt
@@ -102,13 +103,13 @@ class Provenance:
 
     def describe(self, read: Iterable[str]) -> dict[str, Any]:
         """Return the origin of a task that begins its first loop, given the files that it has read."""
-        files = self._named | self._files(read)  # and files_read
+        files = self._named | self._files([*read, *files_read()])
         source = {name: [path, self._digest(path)] for name, path in self._source().items()}
         return {"run": self._run, "code": self._code, "source": source, "command": self._command, "files": files}
 
     def written(self) -> list[str]:
         """Return the files that this process has overwritten. They are no inputs."""
-        return []  # files_overwritten
+        return files_overwritten()
 
     def edit_of(self, task: TaskId, time: int) -> Edit:
         """Return how this run differs from the one that saved a state of a task, given when it did so."""

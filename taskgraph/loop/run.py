@@ -6,29 +6,34 @@ import logging
 import os
 import types
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from taskgraph._native.steps import Count
 from taskgraph.backends.launcher import Launched, detect
-from taskgraph.backends.mpi_finalize import replace_finalize
+from taskgraph.backends.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.job import Job
+from taskgraph.loop import adapters  # noqa: F401  # it offers them
 from taskgraph.loop.interrupt import InterruptHandled
-from taskgraph.loop.process.exit_handlers import ExitHandlers, replace_imported
+from taskgraph.loop.process.exit_handlers import ExitHandlers, replace_register
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.same_start import keep_differing
 from taskgraph.loop.program import Program
 from taskgraph.loop.provenance import Provenance
-from taskgraph.loop.sandbox.executors import leave_executors, watch_executors
+from taskgraph.loop.sandbox import patches, seeds
+from taskgraph.loop.sandbox.executors import watch_executors
 from taskgraph.loop.sandbox.kept_files import remove_temporary
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.sandbox.recording import stop_recording
 from taskgraph.loop.sandbox.undone_files import allow_files
 from taskgraph.loop.sandbox.world import allow_world
-from taskgraph.loop.state import figures, random_state
+from taskgraph.loop.state import holdings, random_state
+from taskgraph.loop.state.adapter import load_adapters
 from taskgraph.loop.task import LoopTask
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.program.task_messenger import MOST_TASKS
@@ -163,9 +168,40 @@ def run(
     """
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
-    replace_imported()
-    replace_finalize()  # now, or each task would get the original back with its global variables
+    with ExitStack() as stack:
+        program = _load(stack, function, args)
+        job = _configure(program, tasks, name, options)
+        try:
+            status = _start(stack, job, program)
+        except Exception as error:
+            error.__traceback__ = _of_program(error)
+            raise
+    if status:
+        raise SystemExit(status)
+    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
+        log.warning(
+            "%s has ended without a loop over comm.steps, so it was not protected: a failure or a time limit would "
+            "have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`",
+            program.name,
+        )
+    return job.made[0].result if 0 in job.made else None
+
+
+def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...]) -> Program:
+    """Find what the tasks of this process share. `stack` undoes all that is replaced from here on."""
+    stack.callback(patches.undo, When.RESTART, When.FAILURE, When.JOB)
+    load_adapters()
+    # Both come first, or each task would get the originals back with its global variables.
+    replace_register()
+    replace_finalize()
+    patches.note(When.JOB, "mpi4py.MPI.Finalize", restore_finalize)
     program = Program(function, args)
+    stack.enter_context(program.process_wide.with_globals())
+    return program
+
+
+def _configure(program: Program, tasks: int | None, name: str | None, options: dict[str, Any]) -> _LoopJob:
+    """Return the job for a program, given the other arguments of `run`."""
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
@@ -184,28 +220,11 @@ def run(
         )
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
-    try:
-        return _start(job, program)
-    except Exception as error:
-        error.__traceback__ = _of_program(error)
-        raise
+    return job
 
 
-def _start_interruptibly(job: _LoopJob, program: Program) -> int:
-    """Run the job, and return its status. Without a launcher, its tasks can catch Ctrl-C."""
-    if detect(os.environ) is not None:
-        return job.start()
-    try:
-        with program.interrupt.passed_to(lambda: [task.thread for task in job.made.values()]):
-            return job.start()
-    except InterruptHandled:
-        for task in job.made.values():
-            task.flush_logs()
-        return 0
-
-
-def _start(job: _LoopJob, program: Program) -> Any:
-    """Run a program, and give the process back to the script. Return the result of task 0, if it has run here."""
+def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
+    """Run a program, and return its status. `stack` gives the process back to the script."""
 
     def build(task_id: TaskId) -> LoopTask:
         task = job.made[task_id] = LoopTask(task_id, program, job.config)
@@ -215,36 +234,31 @@ def _start(job: _LoopJob, program: Program) -> Any:
     job.private = program.private
     if job.config.checkpoint is not None:
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
-    before, own_figures = random_state.begin_job(), figures.take()
+    for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
+        stack.callback(forget)
+    seeds.stop_watching()
+    stack.callback(random_state.restore, random_state.begin_job(seeds.is_seeded()))
+    stack.enter_context(ExitHandlers(program.private, job.step_of))
+    stack.callback(_end_tasks, job, program, holdings.take())
     watch_executors()
-    exit_handlers = ExitHandlers(program.private, job.step_of)
-    exit_handlers.begin()
     program.standard_input.begin()
     program.libraries.begin()
+    if detect(os.environ) is None:  # under a launcher, Ctrl-C reaches the launcher
+        program.interrupt.pass_to(lambda: [task.thread for task in job.made.values()])
     try:
-        status = _start_interruptibly(job, program)
-    finally:
+        return job.start()
+    except InterruptHandled:
         for task in job.made.values():
-            task.close()
-        program.late_imports.end()
-        program.libraries.end(is_disturbed=program.num_runs > 1)
-        if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
-            program.private.let_run(min(begun))
-        random_state.end_job(before)
-        figures.switch_to((job.made[0].figures if 0 in job.made else None) or own_figures)
-        remove_temporary()
-        allow_world()
-        allow_files()
-        stop_recording()
-        leave_executors()
-        exit_handlers.end()
-        program.standard_input.end()
-    if status:
-        raise SystemExit(status)
-    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
-        log.warning(
-            "%s has ended without a loop over comm.steps, so it was not protected: a failure or a time limit would "
-            "have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`",
-            program.name,
-        )
-    return job.made[0].result if 0 in job.made else None
+            task.flush_logs()
+        return 0
+
+
+def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) -> None:
+    """End the threads. The script finds the variables of the first task of its process, and the figures of task 0."""
+    for task in job.made.values():
+        task.close()
+    program.libraries.end()
+    if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
+        program.private.let_run(min(begun))
+    of_task = job.made[0].holdings if 0 in job.made else {}
+    holdings.switch_to(of_script | {name: one for name, one in of_task.items() if one})

@@ -20,7 +20,7 @@ from taskgraph.errors import GraphError
 from taskgraph.loop.comm.collectives import describe_tag
 from taskgraph.loop.comm.constants import ANY
 from taskgraph.loop.interrupt import Interrupt, InterruptHandled
-from taskgraph.loop.state import figures, random_state
+from taskgraph.loop.state import holdings, random_state
 from taskgraph.loop.turns import TurnThread
 from taskgraph.program.task_messenger import TaskMessenger
 from taskgraph.protocol.quiescence import (
@@ -87,7 +87,7 @@ class Runnable(Protocol):
 
     thread: TurnThread
     random: random_state.States
-    figures: figures.Managers
+    holdings: holdings.Holdings
     streams: tuple[TextIO, TextIO]
     directory: str | None
     """The working directory of the task, if it is not that of the process."""
@@ -281,14 +281,14 @@ class Scheduler:
         self._messenger.runs(None)
 
     def switch_to(self, task: Runnable | None) -> None:
-        """Give the generators of the process to a task, or take them back. This is slower than a switch of threads."""
+        """Give what each task owns of the process to one, or take it back. This is slower than a switch of threads."""
         if task is not self._current:
             if self._current is not None:
                 self._current.random = random_state.take()
-                self._current.figures = figures.take()
+                self._current.holdings = holdings.take()
             if task is not None:
                 random_state.restore(task.random)
-                figures.switch_to(task.figures)
+                holdings.switch_to(task.holdings)
                 task.take_variables()
             self._current = task
 

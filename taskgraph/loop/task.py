@@ -46,7 +46,7 @@ from taskgraph.loop.sandbox.recording import CONTENT, Recording, known_to, recor
 from taskgraph.loop.sandbox.undone_files import allow_files, explain, hide_files, refuse_files
 from taskgraph.loop.sandbox.world import forbid_world
 from taskgraph.loop.scheduler import Scheduler, working_directory
-from taskgraph.loop.state import figures, random_state
+from taskgraph.loop.state import holdings, random_state
 from taskgraph.loop.state.packed import Large, Packed, Places
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.steps import Steps
@@ -91,8 +91,8 @@ class LoopTask(Task):
         How far its current or last loop is. When the function has returned: the number of steps of all loops.
     mailbox
         The values that other tasks have sent to this one.
-    random, figures, streams
-        The states of its generators of random numbers, the figures of pyplot, `sys.stdout` and `sys.stderr`, while
+    random, holdings, streams
+        The states of its generators of random numbers, what libraries hold for it, `sys.stdout` and `sys.stderr`, while
         another task runs.
     directory
         Its working directory, if it is not that of the process.
@@ -132,7 +132,7 @@ class LoopTask(Task):
         self.result = then.result
         self._keeps_result = True
         self.random = then.first_random
-        self.figures = self._program.process_wide.figures.copy()
+        self.holdings = {name: one.copy() for name, one in self._program.process_wide.holdings.items()}
         self.streams = sys.stdout, sys.stderr
         self.directory: str | None = None
         self.count = Count(*then.position)
@@ -200,6 +200,7 @@ class LoopTask(Task):
         self._program.restarted = 0
         for set_ in self._settings:
             set_()
+        self._program.process_wide.begin_thread()
         align_arrays(with_zeros=True)
         random_state.seed_thread(self._then.first_random, self.id)
         if self._replays:
@@ -439,8 +440,6 @@ class LoopTask(Task):
             with suppress(Exception):
                 stream.flush()
         self._program.warn_of_threads()
-        if self.steps_before:
-            self._program.libraries.watch()
         state = self._program.lost or self._trail.steps.take_at_boundary()
         if isinstance(state, UsageError):
             if not self._has_warned_of_state:
@@ -480,13 +479,13 @@ class LoopTask(Task):
         if other == self.id:
             yield
             return
-        others_figures = figures.take()
+        of_other = holdings.take()
         self.take_variables()
-        figures.switch_to(self.figures)
+        holdings.switch_to(self.holdings)
         try:
             yield
         finally:
-            figures.switch_to(others_figures)
+            holdings.switch_to(of_other)
             if other is not None:
                 self._program.private.let_run(other)
 

@@ -11,7 +11,6 @@ Rule 3: a task that has received a value without a checksum cannot apply rule 2.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from itertools import chain, count, islice
@@ -24,8 +23,8 @@ from numpy.typing import NDArray
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.digest import checksum
-from taskgraph.loop.state.tensors import arrays_of
 
 MOST_ENTRIES = 32
 """A transcript ends after so many entries. While it lasts, the calls of `comm` take their slow way."""
@@ -180,6 +179,5 @@ def _parts_of(value: Any) -> list[Any] | None:
         return [value.source, value.tag, value.value]
     if cls is Placeholder:
         return []
-    if cls is getattr(sys.modules.get("torch"), "Tensor", None):
-        return arrays_of(value)
-    return None
+    arrays = adapter_of(cls).arrays
+    return None if arrays is None else arrays(value)

@@ -1,6 +1,6 @@
 """Run each task of a rank in a thread of its own, one at a time.
 
-Libraries keep some settings for each thread, such as PyTorch's ``no_grad`` and NumPy's ``errstate``. With a thread of
+Libraries keep some settings for each thread, such as NumPy's ``errstate``. With a thread of
 its own a task does not change the settings of others. A switch takes some 10 us. A rank with one task switches only at
 boundaries.
 """

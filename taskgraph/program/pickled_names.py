@@ -71,22 +71,26 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("closed file", "loop.state.files._closed", "loop.state.files._closed"),
     ("open file", "loop.state.files._opened", "loop.state.files._opened"),
     ("constant", "loop.state.constants._constant", "loop.state.libraries.objects._constant"),
-    ("hooks", "loop.state.tensor_hooks.Table", "loop.state.tensor_hooks.Table"),
-    ("checked copy", "loop.state.tables.Table", "loop.state.tables.Table"),
+    ("make registered", "loop.state.register._make", ""),
+    ("hooks", "loop.state.kind.Hooks", "loop.state.tensor_hooks.Table"),
+    ("checked copy", "loop.state.kind.Checked", "loop.state.tables.Table"),
     # What makes objects of libraries again
-    ("tensor", "loop.state.tensors._tensor", "loop.state.tensors._tensor"),
-    ("computed tensor", "loop.state.tensors._computed", "loop.state.tensors._computed"),
-    ("memory of tensors", "loop.state.tensors._memory", "loop.state.tensors._memory"),
-    ("array of a tensor", "loop.state.tensors._array", "loop.state.tensors._array"),
-    ("set gradient", "loop.state.tensors.set_gradient", "loop.state.tensors.set_gradient"),
-    ("refuse backward", "loop.state.tensors._raise", "loop.state.tensors._raise"),
-    ("set hooks", "loop.state.tensor_hooks._complete", "loop.state.tensor_hooks._complete"),
-    ("bare table", "loop.state.tables._bare", "loop.state.tables._bare"),
-    ("fill table", "loop.state.tables._fill", "loop.state.tables._fill"),
-    ("expression", "loop.state.constants._expression", "loop.state.libraries.objects._expression"),
-    ("geometry", "loop.state.constants._geometry", "loop.state.libraries.objects._geometry"),
+    ("tensor", "loop.adapters.torch._tensor", "loop.state.tensors._tensor"),
+    ("computed tensor", "loop.adapters.torch._computed", "loop.state.tensors._computed"),
+    ("memory of tensors", "loop.adapters.torch._memory", "loop.state.tensors._memory"),
+    ("array of a tensor", "loop.adapters.torch._array", "loop.state.tensors._array"),
+    ("set gradient", "loop.adapters.torch.set_gradient", "loop.state.tensors.set_gradient"),
+    ("refuse backward", "loop.adapters.torch._raise", "loop.state.tensors._raise"),
+    ("set hooks", "loop.adapters.torch._complete", "loop.state.tensor_hooks._complete"),
+    ("bare table", "loop.adapters.pandas._bare", "loop.state.tables._bare"),
+    ("fill table", "loop.adapters.pandas._fill", "loop.state.tables._fill"),
+    ("expression", "loop.adapters.sympy._expression", "loop.state.libraries.objects._expression"),
+    ("geometry", "loop.adapters.shapely._geometry", "loop.state.libraries.objects._geometry"),
 )
 """For each name: where the object is within the package, and where it was in format 2, if that had it."""
+
+THIRD_GENERATOR = "torch"
+"""The library whose random state format 2 has behind those of Python and NumPy."""
 
 _PACKAGE = "taskgraph."
 _PLACES = {name: place for name, place, _ in TABLE}

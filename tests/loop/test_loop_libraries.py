@@ -96,8 +96,6 @@ def test_the_variables_and_random_numbers_of_fortran_belong_to_the_task(mpirun, 
     [
         ("connection", "stateful._connection cannot be copied"),
         ("allocated", "in COMPILED.so cannot be copied"),
-        ("generator_in_cache", "within libraries: stateful._cached_generators['numpy']. "),
-        ("generator", "within libraries: stateful._tickets. "),
     ],
 )
 def test_what_tasks_have_to_share_is_named_once(env, step, warning):

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.loop.sandbox import audit
 from taskgraph.protocol.ending import STOPPED_EARLY
 
 PROGRAM = """
@@ -66,6 +67,7 @@ def run(tmp_path, monkeypatch):
         (tmp_path / "job.py").write_text(source)
         (tmp_path / "deck.json").write_text(deck)
         linecache.clearcache()
+        audit._overwritten.clear()  # the user has edited the files, and not the job
         monkeypatch.setenv("TASKGRAPH_RESUME", resume)
         monkeypatch.setattr("taskgraph.runtime.checkpoints.same_name._finished", {})
         return runpy.run_path("job.py", run_name="__main__")["found"]

@@ -9,7 +9,7 @@ from taskgraph._native.channel import EpochRunner, Pump
 from taskgraph._native.mailbox import MessageRouter
 from taskgraph.loop import scheduler
 from taskgraph.loop.scheduler import Notice, Scheduler
-from taskgraph.loop.state import figures, random_state
+from taskgraph.loop.state import holdings, random_state
 from taskgraph.program.codec import Codec
 from taskgraph.protocol.quiescence import NEVER, Probe, Quiescence, Verdict
 
@@ -110,7 +110,7 @@ def test_a_task_whose_value_comes_at_once_does_not_pause_although_there_is_a_pro
         directory=None,
     )
     task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
-    task.random, task.figures, task.streams = random_state.take(), figures.take(), (sys.stdout, sys.stderr)
+    task.random, task.holdings, task.streams = random_state.take(), holdings.take(), (sys.stdout, sys.stderr)
     scheduler = Scheduler(messenger)
     scheduler.join(task, 0)
     assert scheduler.run() is Quiescence.END
@@ -135,7 +135,7 @@ def test_the_work_of_other_tasks_of_the_rank_is_no_cost_of_a_boundary(monkeypatc
         task.take_variables = lambda: None
         task.thread = SimpleNamespace(is_done=False, is_interrupted=False, resume=run_a_step, pause=lambda: None)
         task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
-        task.random, task.figures, task.streams = random_state.take(), figures.take(), (sys.stdout, sys.stderr)
+        task.random, task.holdings, task.streams = random_state.take(), holdings.take(), (sys.stdout, sys.stderr)
         return task
 
     for epoch in range(3):

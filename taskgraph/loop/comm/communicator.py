@@ -10,7 +10,7 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from math import prod
-from typing import Any, NoReturn, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -659,11 +659,13 @@ class Comm(NativeComm, ProgramMethods):
         """End the job on all processes, with `errorcode` as its status, or 1 in place of 0."""
         raise SystemExit(errorcode or 1)
 
-    def __getattr__(self, name: str) -> NoReturn:
-        instead = instead_of(name)
-        if instead is None:
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        raise NotImplementedError(f"comm.{name} is not implemented: {instead}")
+    if not TYPE_CHECKING:  # or a type checker would take any name for a method
+
+        def __getattr__(self, name: str) -> NoReturn:
+            instead = instead_of(name)
+            if instead is None:
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            raise NotImplementedError(f"comm.{name} is not implemented: {instead}")
 
 
 class Grid(Comm, GridMethods):

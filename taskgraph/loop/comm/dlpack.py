@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.loop.state.adapter import adapter_of
+
 
 def exported_by_dlpack(data: Any) -> NDArray[Any]:
     """Return an array with the memory of an object. It is writable unless the object says otherwise.
@@ -16,7 +18,7 @@ def exported_by_dlpack(data: Any) -> NDArray[Any]:
     BufferError, RuntimeError
         NumPy cannot use the memory.
     """
-    if type(data).__module__ == "torch":  # the usual case, which needs no help
+    if adapter_of(type(data)).arrays:  # a tensor is the usual case, and needs no help
         array = np.from_dlpack(data)
         if array.flags.writeable:
             return array

@@ -7,38 +7,44 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from taskgraph._native.comm import NativeComm
 from taskgraph.loop.comm.requests import Request, for_both
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 
-_adapted: list[Any] = []
+_MODULE = "mpi4py.util.pkl5"
 
 
 def adapt_pkl5() -> None:
     """Let ``pkl5.Intracomm(comm)`` return `comm`, and the functions of the module take `comm` and its requests."""
-    pkl5 = sys.modules.get("mpi4py.util.pkl5")
-    if not hasattr(pkl5, "Intracomm") or pkl5 in _adapted:
+    pkl5: Any = sys.modules.get(_MODULE)
+    if not hasattr(pkl5, "Intracomm"):
         return
-    assert pkl5 is not None
-    _adapted.append(pkl5)
-    theirs = pkl5.Comm.__new__
-
-    def new(cls: type, comm: Any = None) -> Any:
-        is_plain = cls in (pkl5.Comm, pkl5.Intracomm)  # `comm` lacks the methods of another subclass
-        return comm if is_plain and isinstance(comm, NativeComm) else theirs(cls, comm)
-
-    pkl5.Comm.__new__ = staticmethod(new)
+    patches.wrap(When.JOB, f"{_MODULE}.Comm", partial(_making, (pkl5.Comm, pkl5.Intracomm)), "__new__")
     for name in ("waitall", "testall"):
-        setattr(pkl5.Request, name, staticmethod(for_both(getattr(pkl5.Request, name), getattr(Request, name))))
-    pkl5.Message.probe = staticmethod(_probing(pkl5.Message.probe, "mprobe"))
-    pkl5.Message.iprobe = staticmethod(_probing(pkl5.Message.iprobe, "improbe"))
+        patches.wrap(When.JOB, f"{_MODULE}.Request", partial(_completing, name), name)
+    for name, own in ("probe", "mprobe"), ("iprobe", "improbe"):
+        patches.wrap(When.JOB, f"{_MODULE}.Message", partial(_probing, own), name)
 
 
-def _probing(theirs: Callable[..., Any], method: str) -> Callable[..., Any]:
+def _making(plain: tuple[type, ...], theirs: Callable[..., Any]) -> Any:
+    def new(cls: type, comm: Any = None) -> Any:  # `comm` lacks the methods of another subclass
+        return comm if cls in plain and isinstance(comm, NativeComm) else theirs(cls, comm)
+
+    return staticmethod(new)
+
+
+def _completing(method: str, theirs: Callable[..., Any]) -> Any:
+    return staticmethod(for_both(theirs, getattr(Request, method)))
+
+
+def _probing(method: str, theirs: Callable[..., Any]) -> Any:
     def probe(comm: Any, *arguments: Any, **keywords: Any) -> Any:
         if isinstance(comm, NativeComm):
             return getattr(comm, method)(*arguments, **keywords)
         return theirs(comm, *arguments, **keywords)
 
-    return probe
+    return staticmethod(probe)

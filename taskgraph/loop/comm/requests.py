@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
-import gc
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from taskgraph._native.comm import NativeRequest
 from taskgraph._native.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
 from taskgraph.loop.comm.constants import any_source, loaded
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 
 T = TypeVar("T")
 
@@ -249,22 +250,19 @@ def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
     return [at for at, number in numbers.items() if number in arrived]
 
 
-_known_to: list[Any] = []
-"""The types of mpi4py that know the requests of this module."""
-
-
 def let_mpi4py_wait() -> None:
     """Let functions such as ``MPI.Request.Waitall`` take the requests of this module too. Many programs call them."""
-    mpi = None if _known_to else loaded()
-    if mpi is None:
+    mpi = loaded()
+    if mpi is None or patches.is_applied(When.JOB, "mpi4py.MPI.Request.Wait"):
         return
     for theirs, own in (mpi.Request, Request), (mpi.Prequest, PersistentRequest):
-        names: dict[str, Any] = gc.get_referents(theirs.__dict__)[0]
-        for name in [name for name in names if name[0] != "_" and hasattr(own, name)]:
-            call = for_both(getattr(theirs, name), getattr(own, name))  # also for `MPI.Request.Wait(request)`
-            names[name] = staticmethod(call) if isinstance(vars(own).get(name), staticmethod) else call
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(theirs))
-        _known_to.append(theirs)
+        for name in [name for name in vars(theirs) if name[0] != "_" and hasattr(own, name)]:
+            patches.wrap(When.JOB, f"mpi4py.MPI.{theirs.__name__}", partial(_method_for_both, own, name), name)
+
+
+def _method_for_both(own: type, name: str, theirs: Callable[..., Any]) -> Any:
+    call = for_both(theirs, getattr(own, name))  # also for `MPI.Request.Wait(request)`
+    return staticmethod(call) if isinstance(vars(own).get(name), staticmethod) else call
 
 
 def for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:

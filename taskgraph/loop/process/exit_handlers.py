@@ -17,6 +17,8 @@ from typing import Any
 
 from taskgraph.ids import TaskId
 from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.state.origin import is_of_program
 
 _REGISTER = atexit.register
@@ -34,10 +36,16 @@ def register(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) 
 _active: list[ExitHandlers] = []
 
 
-def replace_imported() -> None:
-    """Let modules of the program use `register` after ``from atexit import register``. Call this before a job."""
-    for names in [vars(module) for name, module in list(sys.modules.items()) if is_of_program(name)]:
-        names.update([(name, register) for name, value in names.items() if value is _REGISTER])
+def replace_register() -> None:
+    """Replace the function for a job, also in modules of the program that have ``from atexit import register``."""
+    _replace_in_program(_REGISTER, register)
+    patches.note(When.JOB, "atexit.register", partial(_replace_in_program, register, _REGISTER), "imported register")
+    patches.wrap(When.JOB, "atexit.register", lambda _: register)
+
+
+def _replace_in_program(old: object, new: object) -> None:
+    for names in [vars(module) for name, module in sys.modules.copy().items() if is_of_program(name)]:
+        names.update([(name, new) for name, value in names.items() if value is old])
 
 
 @dataclass(eq=False)
@@ -82,15 +90,11 @@ class ExitHandlers:
         self._step_of = step_of
         self._registered: defaultdict[object, list[_Handler]] = defaultdict(list)
 
-    def begin(self) -> None:
-        """Begin to notice handlers."""
+    def __enter__(self) -> None:
         _active.append(self)
-        atexit.register = register
 
-    def end(self) -> None:
-        """Notice no more handlers."""
+    def __exit__(self, *error: object) -> None:
         _active.remove(self)
-        atexit.register = _REGISTER
 
     def add(self, function: object, call: Callable[[], object], caller: types.FrameType) -> None:
         """Register a call of a function, given the frame of the program that asks for it."""

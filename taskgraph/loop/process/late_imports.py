@@ -6,7 +6,6 @@ such as an entry in a table of plugins, or its own `comm` after ``from parallel 
 
 from __future__ import annotations
 
-import builtins
 import importlib
 import logging
 import sys
@@ -15,6 +14,7 @@ import types
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from importlib.util import resolve_name
 from typing import Any, TypeVar
 
@@ -24,6 +24,9 @@ from taskgraph.loop.process.imported_names import MISSING, ImportedName, importe
 from taskgraph.loop.process.libraries.values import LibraryValues
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.process_wide import ProcessWide
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.state.adapter import load_adapters
 from taskgraph.loop.state.attributes import is_found_by_name
 from taskgraph.loop.state.origin import is_of_program
 
@@ -78,7 +81,6 @@ class LateImports:
         self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # the modules and names of each module
         self._has_imported: dict[TaskId | None, set[str]] = defaultdict(set)
         self._of_thread = threading.local()
-        self._replaced: tuple[Any, Any] | None = None
 
     def begin(self, task: TaskId, names: Iterable[str], comm_type: type) -> None:
         """Begin to notice imports. A task starts its function, and other processes have imported these modules.
@@ -87,10 +89,8 @@ class LateImports:
         """
         self._comm_type = comm_type
         self._done.pop(task, None)
-        if self._replaced is None:
-            self._replaced = builtins.__import__, importlib.import_module
-            builtins.__import__ = self._noticing(builtins.__import__, _named_in_statement)
-            importlib.import_module = self._noticing(importlib.import_module, _named_in_call)
+        patches.wrap(When.JOB, "builtins.__import__", partial(self._noticing, _named_in_statement))
+        patches.wrap(When.JOB, "importlib.import_module", partial(self._noticing, _named_in_call))
         for name in names:
             with suppress(Exception):  # it may need what the function assigns first, which then imports it again
                 importlib.import_module(name)
@@ -106,13 +106,7 @@ class LateImports:
         """Note that a task has got these values back from a snapshot. Another import must not assign them again."""
         self._has_imported[task].update(modules)
 
-    def end(self) -> None:
-        """Notice no more imports."""
-        if self._replaced is not None:
-            builtins.__import__, importlib.import_module = self._replaced
-            self._replaced = None
-
-    def _noticing(self, function: Callable[..., T], named: Callable[..., list[str]]) -> Callable[..., T]:
+    def _noticing(self, named: Callable[..., list[str]], function: Callable[..., T]) -> Callable[..., T]:
         def import_(*arguments: Any, **keywords: Any) -> T:
             if getattr(self._of_thread, "imports", False):  # a module imports others, and is not complete yet
                 found = function(*arguments, **keywords)
@@ -228,6 +222,7 @@ class LateImports:
 
     def _note(self, before: Mapping[str, Any]) -> None:
         """Note the effects of an import."""
+        load_adapters()
         new = [name for name in list(sys.modules) if name not in self._known]
         self._known.update(new)
         self.names += self._process_wide.add_options(new)

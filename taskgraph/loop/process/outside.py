@@ -15,6 +15,7 @@ from taskgraph.loop.process.globals import Globals
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.purity import look_at_caches
 from taskgraph.loop.process.walks import reach_all, reach_outside
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.cached_results import CachedObjects, cached_functions
 from taskgraph.loop.state.digest import Prints, differing, fingerprint
 from taskgraph.loop.state.files import STANDARD_STREAMS
@@ -22,7 +23,7 @@ from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS, LOCK, OPAQUE, is_data, is_refused_by_pickle
 from taskgraph.loop.state.origin import is_class_of_function
 from taskgraph.loop.state.random_state import of_process
-from taskgraph.loop.state.walk import SharedByTasks, Unkeepable
+from taskgraph.loop.state.walk import TEACH, Refused, SharedByTasks
 from taskgraph.program.bytecode import instructions_of
 
 
@@ -107,7 +108,7 @@ class Outside:
         }
         for path, value in self._watched.items():
             if hasattr(type(value), "__next__") and not _can_be_pickled(value):
-                raise Unkeepable(path, "an iterator that cannot be copied: make it within each step, or use a list")
+                raise Refused(path, "an iterator that cannot be copied: make it within each step, or use a list")
         self._first = self._prints()
 
     def unseen(self) -> list[str]:
@@ -130,32 +131,34 @@ class Outside:
     def look_for_changes(self) -> None:
         """Raise `SharedByTasks` if the loop has changed an object that must stay as it is."""
         changed = differing(self._first, self._prints()) or self._caches.changed()
-        if changed and type(self.objects.get(changed[0])).__module__.startswith("numba."):
+        if changed and adapter_of(cls := type(self.objects.get(changed[0]))).source:
             raise SharedByTasks(
                 changed[0],
-                "compiled by numba, and uses a global variable that the loop changes. After a failure it would be "
-                "compiled again, with another value: pass the value as an argument",
+                f"compiled by {_package(cls)}, and uses a global variable that the loop changes. After a failure it "
+                "would be compiled again, with another value: pass the value as an argument",
             )
         if changed:
             raise SharedByTasks(
                 changed[0],
                 "changed by the loop, but lies outside of the function, where the tasks of a process share it: make "
                 "it, or a copy of it, within the function that has the loop, or pass it as an argument"
-                + (f". So are {', '.join(changed[1:10])}" if changed[1:] else ""),
+                + (f". So are {', '.join(changed[1:10])}" if changed[1:] else "")
+                + f". {TEACH}",
             )
 
 
 def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) -> None:
-    """Raise `SharedByTasks` if numba compiles the value of a global variable that the program assigns."""
+    """Raise `SharedByTasks` if a library compiles the value of a global variable that the program assigns."""
     for path, value in values.items():
-        function = getattr(value, "py_func", None) if type(value).__module__.startswith("numba.") else None
+        source = adapter_of(type(value)).source
+        function = source and source(value)
         for one in instructions_of(function.__code__) if function else ():
             name = str(one.argval)
             if one.opname == "LOAD_GLOBAL" and name in assigned:
                 raise SharedByTasks(
                     path,
-                    f"compiled by numba with the value that {name} has then, for all tasks of this process: pass "
-                    f"{name} as an argument",
+                    f"compiled by {_package(type(value))} with the value that {name} has then, for all tasks of this "
+                    f"process: pass {name} as an argument",
                 )
 
 
@@ -189,8 +192,12 @@ _CONSTANTS: dict[str, object] = {"np.nan": np.nan, "math.nan": math.nan, "vars(b
 """Objects that a program may compare by ``is``."""
 
 
+def _package(cls: type) -> str:
+    return cls.__module__.partition(".")[0]
+
+
 def _is_of_compiled_library(value: object) -> bool:
-    package = type(value).__module__.partition(".")[0]
+    package = _package(type(value))
     return package == "ctypes" or not (package in sys.stdlib_module_names or package == "mpi4py")
 
 

@@ -23,13 +23,9 @@ from taskgraph._native.seen import Seen, may_have_changed
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.state.comparison import is_same
-from taskgraph.loop.state.iterators import ITERATOR
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import HASHED, IDENTITIES
+from taskgraph.loop.state.kinds import IDENTITIES, size_of_data
 from taskgraph.loop.state.random_state import is_of_process
-from taskgraph.loop.state.tables import TABLE, have_same_data, is_of_pandas
-from taskgraph.loop.state.tensor_hooks import Table, hooks_of, set_hooks
-from taskgraph.loop.state.tensors import TENSOR, keep_versions
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +56,7 @@ class Start(NamedTuple):
 
     def is_same(self) -> bool:
         """Return whether the object still contains that. If in doubt, it does not."""
-        if self.kind is TABLE and have_same_data(self.value, self.content.copy):
+        if self.kind.has(self.value, self.content):
             return True
         return type(self.value) is self.cls and is_same(self.kind.content(self.value), self.content, self.kind.levels)
 
@@ -101,7 +97,7 @@ class PrivateValues:
     differing
         The paths of what was not the same in each process when the job began (`keep`).
     tensors
-        The tensors of which each task has its own content, by path.
+        The tensors of which each task has its own content, each with its kind, by path.
     thread_locals
         The objects that have other values in each thread.
     runs
@@ -122,9 +118,8 @@ class PrivateValues:
         self._seen: list[Seen | None] = []  # in the same order
         self._places: dict[int, int | None] = {}  # where an object lies in both lists, by its id
         self._of_tasks: dict[TaskId, Contents] = {}
-        self.tensors: dict[str, Any] = {}
-        self._hooks: dict[TaskId | None, dict[str, list[Table]]] = {None: {}}  # None: when the job began
-        self._versions: dict[TaskId, Callable[[], None]] = {}  # of the tensors, as each task knows them
+        self.tensors: dict[str, tuple[Any, Kind]] = {}
+        self._aside: dict[TaskId | None, dict[str, Callable[[], None]]] = {None: {}}  # None: when the job began
         self.runs: TaskId | None = None
         self.add_new: Callable[[], None] = lambda: None
         self.of_tasks: Callable[[list[Start], bool], list[Start]] = lambda changed, is_to_save: changed
@@ -148,10 +143,14 @@ class PrivateValues:
             self._places[id(value)] = None
             if isinstance(value, threading.local):
                 self.thread_locals.append(value)
-            if kind.levels and _is_small(value) and not (kind.has_hidden_state and is_of_process(value)):
+            if (
+                kind.levels
+                and (kind.is_given or _is_small(value))
+                and not (kind.has_hidden_state and is_of_process(value))
+            ):
                 self._places[id(value)] = len(self._starts)
-                if kind is TENSOR:
-                    self.tensors[path], self._hooks[None][path] = value, hooks_of(value)
+                if kind.is_tensor:
+                    self.tensors[path], self._aside[None][path] = (value, kind), kind.set_aside(value)
                 self._starts.append(Start(path, value, type(value), kind, start or kind.content(value)))
                 self._seen.append(_seen(self._starts[-1]) if start is None or self._starts[-1].is_same() else None)
 
@@ -237,13 +236,10 @@ class PrivateValues:
         if self.runs is not None:
             self._of_tasks[self.runs] = {one.path: (one.new_class, _taken_from(one)) for one in changed}
             if self.tensors:
-                self._versions[self.runs] = keep_versions(self.tensors.values())
-                self._hooks[self.runs] = {path: hooks_of(one) for path, one in self.tensors.items()}
+                self._aside[self.runs] = {path: kind.set_aside(one) for path, (one, kind) in self.tensors.items()}
         self._put(self._of_tasks.pop(task, {}), changed)
-        if task in self._versions:
-            self._versions.pop(task)()
-        for path, hooks in (self._hooks[None] | self._hooks.pop(task, {})).items():
-            set_hooks(self.tensors[path], hooks)
+        for restore in (self._aside[None] | self._aside.pop(task, {})).values():
+            restore()
         self.runs = task
         self._look_at_costs(start)
 
@@ -255,8 +251,8 @@ class PrivateValues:
         if self._exchanged_s < _LONG_S or self._exchanged_s < _MUCH * (now - self._began) or self._has_warned:
             return
         self._has_warned = True
-        largest = max(self._starts, key=lambda one: max(sys.getsizeof(one.value), _bytes_of(one.value)))
-        if max(sys.getsizeof(largest.value), _bytes_of(largest.value)) < _WORTH_MOVING:
+        largest = max(self._starts, key=lambda one: max(sys.getsizeof(one.value), size_of_data(one.value)))
+        if max(sys.getsizeof(largest.value), size_of_data(largest.value)) < _WORTH_MOVING:
             return  # the tasks take turns very often, and no object is to blame
         log.warning(
             "%.0f %% of the time goes into exchanging what tasks of this process have at module level, such as %s: "
@@ -288,8 +284,7 @@ class PrivateValues:
     def start_again(self, task: TaskId) -> None:
         """Forget what a task has left there."""
         self._of_tasks.pop(task, None)
-        self._versions.pop(task, None)
-        self._hooks.pop(task, None)
+        self._aside.pop(task, None)
         if self.runs == task:
             self.runs = None
 
@@ -299,7 +294,7 @@ class PrivateValues:
 
     def _put(self, contents: Contents, changed: list[Start]) -> None:
         others = [start for path in contents if (start := self._start_of(self.objects[path]))]
-        for one in sorted({one.path: one for one in changed + others}.values(), key=_order):
+        for one in sorted({one.path: one for one in changed + others}.values(), key=lambda one: one.kind.order):
             cls, content = contents.get(one.path, (None, one.content))
             try:
                 if type(one.value) is not (cls or one.cls):
@@ -332,11 +327,6 @@ def _taken_from(start: Start) -> Any:
     return start.kind.content(value)
 
 
-def _order(start: Start) -> int:
-    """Return when to fill an object: containers after the objects whose hash they need, and iterators after these."""
-    return 2 * (start.kind is ITERATOR) + (start.kind in HASHED)
-
-
 def _merged(now: Any, before: Any, after: Any) -> Any:
     """Return a content with what has been added to another one: attributes, elements, or items."""
     if isinstance(now, dict):
@@ -355,6 +345,8 @@ _CONSTANT = Seen([])
 def _seen(start: Start) -> Seen | None:
     """Return what tells quickly whether an object has changed. None: there is nothing of the kind."""
     value, kind = start.value, start.kind
+    if kind.is_given:
+        return None
     if type(value) is np.ndarray and start.content is None:
         return _CONSTANT  # a view: its content belongs to another array
     if type(value) is np.ndarray and start.content and not value.dtype.hasobject:
@@ -372,12 +364,4 @@ def _is_tool(value: object) -> bool:
 def _is_small(value: Any) -> bool:
     if isinstance(value, np.ndarray) and (not value.flags.writeable or isinstance(value, np.memmap)):
         return False
-    return _bytes_of(value) <= MOST_COPIED or bool(getattr(value, "requires_grad", False))  # what is trained changes
-
-
-def _bytes_of(value: Any) -> int:
-    """Return the size of an array, a tensor or a table. Anything else counts as 0."""
-    if is_of_pandas(type(value)):
-        return int(np.sum(value.memory_usage()))
-    is_data = isinstance(value, np.ndarray) or type(value).__module__.startswith("torch")
-    return getattr(value, "nbytes", 0) if is_data else 0
+    return size_of_data(value) <= MOST_COPIED or bool(getattr(value, "requires_grad", False))  # what is trained changes

@@ -15,14 +15,18 @@ import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.walks import reach_private
+from taskgraph.loop.sandbox import patches
 from taskgraph.loop.sandbox.kept_files import loggers
-from taskgraph.loop.state import figures
+from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.state import holdings
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.added_attributes import added_to, set_added
 from taskgraph.loop.state.attributes import attributes_of
 from taskgraph.loop.state.kind import Kind
@@ -120,18 +124,6 @@ class _Filters(Kind):
 FILTERS = _Filters()
 
 
-class _DefaultType(Kind):
-    """The type of new tensors, given the module `torch`."""
-
-    levels = 1
-
-    def content(self, value: Any) -> Any:
-        return [value.get_default_dtype()]
-
-    def fill(self, value: Any, content: Any) -> None:
-        value.set_default_dtype(*content)
-
-
 _LOG = _Log()
 
 
@@ -148,7 +140,7 @@ def own_outputs() -> dict[str, object]:
 
 def _is_within_library(logger: logging.Logger) -> bool:
     """Return whether a logger is that of an inner module of a library. Its import has set it up for all tasks."""
-    module = logger.name.partition(".__")[0]  # PyTorch has several for a module, with such endings
+    module = logger.name.partition(".__")[0]  # a library may have several for a module, with such endings
     return "." in module and module in sys.modules and not is_of_program(module)
 
 
@@ -160,8 +152,17 @@ def _let_append() -> None:
     holders = [*(one for log in loggers() for one in log.handlers), *own_outputs().values()]
     for file in (one for holder in holders for one in attributes_of(holder).values() if isinstance(one, io.IOBase)):
         with suppress(OSError, ValueError):  # it has no descriptor
-            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) | os.O_APPEND)
+            flags = fcntl.fcntl(file, fcntl.F_GETFL)
+            if stat.S_ISREG(os.fstat(file.fileno()).st_mode) and not flags & os.O_APPEND:
+                fcntl.fcntl(file, fcntl.F_SETFL, flags | os.O_APPEND)
+                patches.note(When.JOB, "os.O_APPEND", partial(_stop_appending, file, flags), id(file))
+
+
+def _stop_appending(file: io.IOBase, flags: int) -> None:
+    with suppress(OSError, ValueError):  # the program has closed it
+        file.flush()
+        file.seek(0, os.SEEK_END)  # behind what tasks have written in other processes
+        fcntl.fcntl(file, fcntl.F_SETFL, flags)
 
 
 class ProcessWide:
@@ -174,8 +175,8 @@ class ProcessWide:
 
     Attributes
     ----------
-    figures
-        The figures of pyplot that the script has made. Each task begins with them.
+    holdings
+        What libraries hold for the script, such as its figures. Each task begins with it.
     new_loggers
         The names of the loggers that were made since the job began.
     """
@@ -201,9 +202,27 @@ class ProcessWide:
         private.add(reach_private(own_outputs()))
         _let_append()
         self.add_options(sys.modules)
-        self.figures = figures.take().copy()
-        drawn = {f"figure {number}": one.canvas.figure for number, one in self.figures.items()}
-        private.add(reach_private(drawn))
+        self.holdings = {name: one.copy() for name, one in holdings.take().items()}
+        for one in libraries.holdings.values():
+            private.add(reach_private({f"{one.label} {key}": value for key, value in one.objects().items()}))
+
+    @contextmanager
+    def with_globals(self) -> Iterator[None]:
+        """Let each task have its own of what `taskgraph.register_global` was given, or is given in this context."""
+        self._add_globals()
+        libraries.on_global.append(self._add_globals)
+        try:
+            yield
+        finally:
+            libraries.on_global.remove(self._add_globals)
+
+    def _add_globals(self) -> None:
+        self._private.add((path, one, one.kind) for path, one in libraries.globals.items())
+
+    def begin_thread(self) -> None:
+        """Give a new thread the registered states that the job began with. A library may have one for each thread."""
+        for path, one in libraries.globals.items():
+            one.kind.fill(one, self._private.at_start(path))
 
     def _add_loggers(self) -> None:
         """Add the handlers, filters and levels of loggers that were made since the last call."""
@@ -226,20 +245,8 @@ class ProcessWide:
 
     def add_options(self, modules: Iterable[str]) -> list[str]:
         """Add the options of those libraries among some modules that have been imported. Return the names of these."""
-        found = sorted(_WITH_OPTIONS.intersection(modules))
+        found = sorted(libraries.settings.keys() & modules)
         for name in found:
-            module: Any = sys.modules[name]
-            if name == "torch":
-                self._private.add([("the default type of torch", module, _DefaultType())])
-            elif name == "matplotlib":
-                self._private.add([("matplotlib.rcParams", module.rcParams, DICT)])
-            elif name == "matplotlib.cm":
-                self._private.add([("matplotlib.colormaps", module._colormaps._cmaps, DICT)])
-            else:
-                options = {"the options of pandas": module._global_config}
-                self._private.add(reach_private(options))
+            path, value, *kind = libraries.settings[name](sys.modules[name])
+            self._private.add([(path, value, kind[0])] if kind else reach_private({path: value}))
         return found
-
-
-_WITH_OPTIONS = frozenset({"torch", "matplotlib", "matplotlib.cm", "pandas._config.config"})
-"""The modules with options that a task has for itself."""

@@ -15,8 +15,8 @@ from taskgraph.errors import UsageError
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.state.attributes import attributes_of
 from taskgraph.loop.state.digest import checksum, checksum_of_data
-from taskgraph.loop.state.kinds import OBJECT, is_data
-from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
+from taskgraph.loop.state.iterators import ITERATOR
+from taskgraph.loop.state.kinds import OBJECT, SCRATCH, is_data, kind_of
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -53,14 +53,11 @@ def _prints(private: PrivateValues) -> dict[str, int]:
         if one.kind.has_names:
             names = ((name, checksum_of_atoms((value,))) for name, value in one.content.items() if name[:2] != "__")
             found.update((one.path + name, number) for name, number in names if number)
-        elif one.kind in _RANDOM:
-            found[one.path] = checksum(one.kind.content(one.value))
+        elif one.kind.has_hidden_state and one.kind is not ITERATOR:  # such as a generator of random numbers
+            found[one.path] = checksum(one.kind.hidden(one.value))
         elif is_data(one.value):
             found[one.path] = checksum_of_data(one.value)
         else:
             found[one.path] = checksum_of_atoms(attributes_of(one.value) if one.kind is OBJECT else one.value)
     large = {path: value for path, value in private.objects.items() if is_data(value) and private.is_shared(value)}
-    return found | {path: checksum_of_data(value) for path, value in large.items()}
-
-
-_RANDOM = PYTHON_GENERATOR, STATEFUL_GENERATOR, GENERATOR
+    return found | {path: checksum_of_data(value) for path, value in large.items() if kind_of(value) is not SCRATCH}

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import decimal
-import random
-import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Mapping
@@ -16,22 +14,15 @@ import numpy as np
 
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.process_wide import FILTERS
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.kinds import DECIMALS
 
 
 def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[], object]]:
     """Return functions that give another thread what the script has set for this one, and a context does not have."""
-    sklearn: Any = sys.modules.get("sklearn")
-    torch: Any = sys.modules.get("torch")
     found: list[Callable[[], object]] = [partial(decimal.setcontext, decimal.getcontext().copy())]
     found += [partial(_assign, one, dict(vars(one))) for one in thread_locals if vars(one)]
-    if hasattr(sklearn, "set_config"):
-        found.append(partial(sklearn.set_config, **sklearn.get_config()))
-    if hasattr(torch, "set_grad_enabled"):
-        found.append(partial(torch.set_grad_enabled, torch.is_grad_enabled()))
-    if igraph := getattr(sys.modules.get("igraph"), "set_random_number_generator", None):
-        found.append(partial(igraph, random))  # its import has done so only for its own thread
-    return found
+    return found + [make() for make in libraries.for_new_thread]
 
 
 def _assign(of_thread: threading.local, values: Mapping[str, object]) -> None:

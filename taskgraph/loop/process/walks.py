@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.process.globals import Globals
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, builtin_type, lasting_attributes
 from taskgraph.loop.state.files import is_standard_stream
 from taskgraph.loop.state.iterators import ITERATOR, is_of_python
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS, OBJECT, OPAQUE, REDUCED
-from taskgraph.loop.state.tables import TABLE, is_of_pandas
 from taskgraph.loop.state.walk import Objects, Unkeepable, Walk, refuse
 
 STATE = ".__getstate__()"
@@ -67,8 +67,8 @@ class _WalkOutside(Walk):
         refuse(path, value)
 
     def _kind_at(self, path: str, value: object) -> Kind | None:
-        if is_of_pandas(type(value)):
-            return TABLE if hasattr(value, "loc") else OPAQUE
+        if (outside := adapter_of(type(value)).outside) and id(value) not in SCRATCH_OBJECTS:
+            return outside
         if is_standard_stream(value):
             return AS_IT_IS
         kind = super()._kind_at(path, value)
@@ -82,7 +82,7 @@ class _WalkOutside(Walk):
 
     def _parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
         parts = self._all_parts_of(value, kind)
-        if isinstance(value, dict | set):
+        if isinstance(value, dict | set) and not kind.is_given:
             parts += _keys(value)
         if kind is REDUCED:
             parts.append((STATE, kind.content(value)))

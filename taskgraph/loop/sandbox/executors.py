@@ -14,6 +14,9 @@ from concurrent import futures
 from concurrent.futures.thread import _WorkItem
 from typing import Any
 
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
+
 log = logging.getLogger(__name__)
 
 PATIENCE_S = 10.0
@@ -29,13 +32,8 @@ _submit: Any = futures.ThreadPoolExecutor.submit
 
 def watch_executors() -> None:
     """From now on remember the calls that are given to executors."""
-    futures.ThreadPoolExecutor.submit = _submit_and_remember  # type: ignore[method-assign]
-
-
-def leave_executors() -> None:
-    """Remember them no longer. Call this after the job."""
-    futures.ThreadPoolExecutor.submit = _submit  # type: ignore[method-assign]
     _calls.clear()
+    patches.wrap(When.JOB, "concurrent.futures.ThreadPoolExecutor.submit", lambda _: _submit_and_remember)
 
 
 def _submit_and_remember(executor: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:

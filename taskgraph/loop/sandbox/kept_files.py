@@ -7,7 +7,6 @@ At its old end it may remove a directory that the steps still need.
 
 from __future__ import annotations
 
-import builtins
 import io
 import logging
 import multiprocessing
@@ -15,22 +14,24 @@ import os
 import shutil
 import sqlite3
 import sys
-import tarfile
+import tarfile  # noqa: F401  # it remembers `open`, so it has to be there before that is replaced
 import tempfile
 import threading
 import time
-import types
 import weakref
 from collections.abc import Callable
 from typing import Any
 
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
-from taskgraph._native.attribute_hook import assign_attribute
+from taskgraph.loop.sandbox import patches
 from taskgraph.loop.sandbox.databases import keep_tables, path_of, release_tables
 from taskgraph.loop.sandbox.file_times import made_at
-from taskgraph.loop.sandbox.recording import earlier_content, has_removed
+from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.sandbox.recording import earlier_content, has_removed, make_directory
 from taskgraph.loop.sandbox.undone_files import note_time
+from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.state.origin import ORIGINALS, imported
 
 _OPEN, _RMTREE = io.open, shutil.rmtree
 _OPEN_DESCRIPTOR, _TRUNCATE, _SYMLINK, _LINK = os.open, os.truncate, os.symlink, os.link
@@ -48,10 +49,6 @@ _temporary: list[str] = []
 """Temporary directories that were kept."""
 
 
-_replaced: dict[tuple[Any, str], Any] = {}
-"""The functions of modules that are replaced while files are kept."""
-
-
 _databases: dict[int, list[Any]] = {}
 """The connections to databases that were opened while files are kept, by thread."""
 
@@ -61,15 +58,7 @@ def keep_files(thread: int, *, only_reads: bool = False) -> None:
 
     It also reads smaller files as they were the first time. With `only_reads` it does no more than that.
     """
-    if not _since:
-        functions: dict[tuple[Any, str], Any] = dict(_OWN)
-        if hdf5 := sys.modules.get("h5py.h5f"):
-            functions[hdf5, "create"] = _create_hdf5
-        if dataset := getattr(sys.modules.get("netCDF4"), "Dataset", None):
-            functions[dataset, "__init__"] = _open_netcdf
-        for (owner, name), function in functions.items():
-            _replaced[owner, name] = getattr(owner, name)
-            assign_attribute(owner, name, function)
+    patches.apply(When.RESTART, _OWN)
     _since[thread] = 0 if only_reads else time.time_ns()
 
 
@@ -78,9 +67,8 @@ def release_files(thread: int) -> None:
     _since.pop(thread, None)
     for database in _databases.pop(thread, ()):
         release_tables(database)
-    while not _since and _replaced:
-        (owner, name), function = _replaced.popitem()
-        assign_attribute(owner, name, function)
+    if not _since:
+        patches.undo(When.RESTART)
 
 
 def remove_temporary() -> None:
@@ -92,16 +80,12 @@ def remove_temporary() -> None:
 def _kept_since() -> int | None:
     """Return since when the files of this thread are kept, or None. Some threads work for the task that runs."""
     since = _since.get(threading.get_ident())
-    if since is None and threading.current_thread().name.startswith(_OF_POOLS):
+    if since is None and threading.current_thread().name.startswith(tuple(libraries.pools)):
         return max(_since.values(), default=None)
     return since
 
 
-_OF_POOLS = "asyncio", "zarr"
-"""The beginnings of the names of such threads."""
-
-
-def _is_kept(path: Any) -> bool:
+def is_kept(path: Any) -> bool:
     """Return whether this thread shall leave a file or directory as it is."""
     since = _kept_since()
     if since is None or not isinstance(path, str | bytes | os.PathLike):
@@ -132,7 +116,7 @@ def _open(
     *arguments: Any,
     **keywords: Any,
 ) -> Any:
-    if isinstance(mode, str) and set("wax").intersection(mode) and _is_kept(file) and os.path.isfile(file):
+    if isinstance(mode, str) and set("wax").intersection(mode) and is_kept(file) and os.path.isfile(file):
         if "+" in mode and sys._getframe(1).f_globals.get("__name__", "").startswith("numpy."):
             note_time(file)
             return _OPEN(file, "r+b")  # a `memmap`: its content is part of the state
@@ -159,32 +143,16 @@ _OPENERS = _FileOpeners.__getitem__
 
 def _connect(*arguments: Any, **keywords: Any) -> Any:
     database = _CONNECT(*arguments, **keywords)
-    if threading.get_ident() in _since and _is_kept(path_of(database)):
+    if threading.get_ident() in _since and is_kept(path_of(database)):
         keep_tables(database)
         _databases.setdefault(threading.get_ident(), []).append(database)
     return database
 
 
-def _create_hdf5(path: bytes, flags: int, **properties: Any) -> Any:
-    """Create a file for h5py. Instead of one that is kept, create one in memory."""
-    hdf5 = sys.modules["h5py.h5f"]
-    if _is_kept(path):
-        properties["fapl"].set_fapl_core(backing_store=False)
-        flags = hdf5.ACC_TRUNC
-    return _replaced[hdf5, "create"](path, flags, **properties)
-
-
-def _open_netcdf(dataset: Any, filename: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> None:
-    """Open a file for netCDF4. Instead of creating one that is kept, create one in memory."""
-    if mode != "r" and (mode[0] in "wx" or not os.path.exists(filename)) and _is_kept(filename):
-        filename, mode, keywords = f"{filename}.kept", "w", keywords | {"diskless": True, "persist": False}
-    _replaced[sys.modules["netCDF4"].Dataset, "__init__"](dataset, filename, mode, *arguments, **keywords)
-
-
 def _open_descriptor(path: Any, flags: int, *arguments: Any, **keywords: Any) -> int:
     if flags & os.O_CREAT and _kept_since() and has_removed(path):
         return os.memfd_create("kept")
-    if flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL) and _is_kept(path):
+    if flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL) and is_kept(path):
         if flags & os.O_WRONLY:
             return os.memfd_create("kept")
         flags &= ~(os.O_TRUNC | os.O_EXCL)
@@ -192,36 +160,35 @@ def _open_descriptor(path: Any, flags: int, *arguments: Any, **keywords: Any) ->
 
 
 def _truncate(path: Any, length: int) -> None:
-    if not _is_kept(path):
+    if not is_kept(path):
         _TRUNCATE(path, length)
 
 
 def _symlink(source: Any, destination: Any, *arguments: Any, **keywords: Any) -> None:
-    if not _is_kept(destination):
+    if not is_kept(destination):
         _SYMLINK(source, destination, *arguments, **keywords)
 
 
 def _link(source: Any, destination: Any, *arguments: Any, **keywords: Any) -> None:
-    if not _is_kept(destination):
+    if not is_kept(destination):
         _LINK(source, destination, *arguments, **keywords)
 
 
 def _mkdir(path: Any, *arguments: Any, **keywords: Any) -> None:
-    if not _is_kept(path):
-        mkdir = _replaced.get((os, "mkdir"), os.mkdir)  # which may know that an undone step has made it
-        mkdir(path, *arguments, **keywords)
+    if not is_kept(path):
+        make_directory(path, *arguments, **keywords)
 
 
 def _remove(path: Any, **keywords: Any) -> None:
-    if not _is_kept(path):
+    if not is_kept(path):
         _REMOVE(path, **keywords)
 
 
 def _renames(rename: Callable[..., None]) -> Callable[..., None]:
     def renames(source: Any, destination: Any, **keywords: Any) -> None:
-        if _is_kept(source):
+        if is_kept(source):
             return
-        if _is_kept(destination):
+        if is_kept(destination):
             _REMOVE(source)
         else:
             rename(source, destination, **keywords)
@@ -230,37 +197,32 @@ def _renames(rename: Callable[..., None]) -> Callable[..., None]:
 
 
 def _rmtree(path: Any, *arguments: Any, **keywords: Any) -> None:
-    if not _is_kept(path):
+    if not is_kept(path):
         _RMTREE(path, *arguments, **keywords)
     elif any(getattr(one, "__module__", "") == "tempfile" for one in keywords.values()):  # a `TemporaryDirectory`
         _temporary.append(path)
 
 
 _OWN = {
-    (builtins, "open"): _open,
-    (io, "open"): _open,
-    (tarfile, "bltn_open"): _open,
-    (_FileOpeners, "__getitem__"): _opener_of_numpy,
-    (os, "open"): _open_descriptor,
-    (os, "truncate"): _truncate,
-    (os, "symlink"): _symlink,
-    (os, "link"): _link,
-    (os, "mkdir"): _mkdir,
-    (os, "remove"): _remove,
-    (os, "unlink"): _remove,
-    (os, "rename"): _renames(_RENAME),
-    (os, "replace"): _renames(_REPLACE),
-    (shutil, "rmtree"): _rmtree,
-    (sqlite3, "connect"): _connect,
-    (sqlite3.dbapi2, "connect"): _connect,
+    "builtins.open": _open,
+    "io.open": _open,
+    "tarfile.bltn_open": _open,
+    "numpy.lib._datasource._FileOpeners.__getitem__": _opener_of_numpy,
+    "os.open": _open_descriptor,
+    "os.truncate": _truncate,
+    "os.symlink": _symlink,
+    "os.link": _link,
+    "os.mkdir": _mkdir,
+    "os.remove": _remove,
+    "os.unlink": _remove,
+    "os.rename": _renames(_RENAME),
+    "os.replace": _renames(_REPLACE),
+    "shutil.rmtree": _rmtree,
+    "sqlite3.connect": _connect,
+    "sqlite3.dbapi2.connect": _connect,
 }
 
-_originals: dict[Any, Any] = {function: getattr(module, name) for (module, name), function in _OWN.items()}
-
-
-def original_of(function: types.FunctionType) -> Any:
-    """Return the function that one has replaced while files are kept. The program may hold it, as in ``f = open``."""
-    return _originals.get(function, function)
+ORIGINALS.update((function, imported(row)) for row, function in _OWN.items())
 
 
 class LogHandlers:

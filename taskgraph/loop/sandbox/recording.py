@@ -13,7 +13,6 @@ import linecache
 import os
 import shutil
 import stat
-import sys
 import tempfile
 import threading
 import time
@@ -26,9 +25,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from taskgraph._native.attribute_hook import assign_attribute
 from taskgraph.ids import TaskId
+from taskgraph.loop.sandbox import audit, patches
 from taskgraph.loop.sandbox.file_times import made_at
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.sandbox.undone_files import is_hidden, is_hiding, make_again, place_of
 from taskgraph.loop.state.origin import frame_of_program, own_work
 
@@ -149,28 +149,16 @@ def known_to(task: TaskId, answers: Mapping[TaskId, Recording]) -> Answers:
 
 _of_threads: dict[int, Recording] = {}
 
-_is_watching = False
-
 
 def record_thread(thread: int, answers: Recording) -> None:
     """From now on, let a thread find what its task found the first time."""
-    global _is_watching
-    if not _of_threads:
-        for (owner, name), function in _OWN.items():
-            assign_attribute(owner, name, function)
-    if not _is_watching:  # Python cannot remove an audit hook
-        _is_watching = True
-        sys.addaudithook(_look)
+    patches.apply(When.JOB, _OWN)
     _of_threads[thread] = answers
 
 
 def stop_recording() -> None:
     """Let all threads find what there is. Call this after the job."""
-    if _of_threads:
-        _of_threads.clear()
-        for (owner, name), function in _ORIGINAL.items():
-            if vars(owner)[name] is _OWN[owner, name]:  # the program has not replaced it
-                assign_attribute(owner, name, function)
+    _of_threads.clear()
 
 
 def _asked() -> tuple[Recording, types.FrameType] | None:
@@ -384,7 +372,8 @@ def _scandir(path: Any = ".") -> Any:
     return found if names is None else _Entries(found, path or ".", names)
 
 
-def _mkdir(path: Any, *arguments: Any, **keywords: Any) -> None:
+def make_directory(path: Any, *arguments: Any, **keywords: Any) -> None:
+    """Do the same as `os.mkdir`, also if an undone step has made the directory."""
     if keywords.get("dir_fd") is None and is_hidden(path) and stat.S_ISDIR(_LSTAT(path).st_mode) and frame_of_program():
         make_again(path)
     else:
@@ -432,22 +421,23 @@ def _clock(cls: type, name: str) -> Any:
     )
 
 
-_OWN: dict[tuple[Any, str], Any] = {
-    (os, "stat"): _looks(_STAT),
-    (os, "lstat"): _looks(_LSTAT),
-    (os, "listdir"): _listdir,
-    (os, "scandir"): _scandir,
-    (os, "mkdir"): _mkdir,
-    (os, "remove"): _removes(os.remove),
-    (os, "unlink"): _removes(os.unlink),
-    (shutil, "rmtree"): _removes(shutil.rmtree),
-    (os, "urandom"): recorded("bytes", os.urandom),
-    (tempfile, "_get_candidate_names"): _candidate_names,
-    (np.random.bit_generator, "randbits"): recorded("seed", np.random.bit_generator.randbits),  # type: ignore[attr-defined]
-    (time, "time"): recorded("time", time.time),
-    (time, "strftime"): recorded("date", time.strftime),
-    (datetime, "now"): _clock(datetime, "now"),
-    (datetime, "utcnow"): _clock(datetime, "utcnow"),
-    (date, "today"): _clock(date, "today"),
+_OWN: dict[str, Any] = {
+    "os.stat": _looks(_STAT),
+    "os.lstat": _looks(_LSTAT),
+    "os.listdir": _listdir,
+    "os.scandir": _scandir,
+    "os.mkdir": make_directory,
+    "os.remove": _removes(os.remove),
+    "os.unlink": _removes(os.unlink),
+    "shutil.rmtree": _removes(shutil.rmtree),
+    "os.urandom": recorded("bytes", os.urandom),
+    "tempfile._get_candidate_names": _candidate_names,
+    "numpy.random.bit_generator.randbits": recorded("seed", np.random.bit_generator.randbits),  # type: ignore[attr-defined]
+    "time.time": recorded("time", time.time),
+    "time.strftime": recorded("date", time.strftime),
+    "datetime.datetime.now": _clock(datetime, "now"),
+    "datetime.datetime.utcnow": _clock(datetime, "utcnow"),
+    "datetime.date.today": _clock(date, "today"),
 }
-_ORIGINAL = {(owner, name): vars(owner)[name] for owner, name in _OWN}
+
+audit.listeners.append(_look)

@@ -2,7 +2,7 @@
 
 The state of the generator does not tell. It also changes when a library draws a number while it is imported, and then
 all tasks would start with the same numbers. So the calls that set the state are noted. They are noted in the base
-class of the generator: ``from random import seed`` has a bound method, and numba knows the functions by identity.
+class of the generator: ``from random import seed`` has a bound method, and a compiler knows the functions by identity.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import _random
 import random
 from typing import Any
 
-from taskgraph._native.attribute_hook import assign_attribute
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 
 _BASE: Any = _random.Random
 _ORIGINAL = {name: vars(_BASE)[name] for name in ("seed", "getstate", "setstate")}
@@ -49,14 +50,13 @@ def is_seeded() -> bool:
 
 def watch() -> None:
     """Note seeds from now on."""
-    for name, function in {"seed": _seed, "getstate": _getstate, "setstate": _setstate}.items():
-        assign_attribute(_BASE, name, function)
+    functions = {"seed": _seed, "getstate": _getstate, "setstate": _setstate}
+    patches.apply(When.IMPORT, {f"_random.Random.{name}": one for name, one in functions.items()})
 
 
 def stop_watching() -> None:
     """Note no seeds. Those that are given within a job belong to its tasks."""
-    for name, function in _ORIGINAL.items():
-        assign_attribute(_BASE, name, function)
+    patches.undo(When.IMPORT)
 
 
 watch()

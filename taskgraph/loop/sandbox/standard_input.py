@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import io
 import sys
+from functools import partial
 from typing import Any, NoReturn
 
 from taskgraph._native.exchange import exchange
 from taskgraph.errors import UsageError
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.sandbox.recording import recorded
 
 _READS = "read", "readline", "readlines"
@@ -21,29 +24,20 @@ class StandardInput:
 
     def __init__(self) -> None:
         self._stream: Any = sys.stdin
-        self._content: io.TextIOWrapper | None = None
         # A person at a terminal can answer again, and may be using a debugger.
         self._is_watched = type(sys.stdin) is io.TextIOWrapper and not sys.stdin.closed and not sys.stdin.isatty()
 
     def begin(self) -> None:
         """Remember what tasks read outside of their loops."""
         for name in _READS if self._is_watched else ():
-            read = getattr(io.TextIOWrapper, name).__get__(self._stream)
-            setattr(self._stream, name, recorded("standard input", read))
+            patches.wrap(When.JOB, f"sys.stdin.{name}", partial(recorded, "standard input"))
 
     def refuse(self) -> None:
         """Raise `UsageError` at each other read from now on."""
-        if self._is_watched and self._content is None:
-            self._content = io.TextIOWrapper(io.BufferedReader(_Refused()), encoding="utf-8")
-            exchange(self._stream, self._content)
-
-    def end(self) -> None:
-        """Give the stream back to the script."""
-        if self._content is not None:
-            exchange(self._stream, self._content)
-            self._content = None
-        for name in _READS if self._is_watched else ():
-            vars(self._stream).pop(name, None)
+        if self._is_watched and not patches.is_applied(When.FAILURE, "sys.stdin"):
+            content = io.TextIOWrapper(io.BufferedReader(_Refused()), encoding="utf-8")
+            exchange(self._stream, content)
+            patches.note(When.FAILURE, "sys.stdin", partial(exchange, self._stream, content))
 
 
 class _Refused(io.RawIOBase):

@@ -10,12 +10,13 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import sys
 import threading
 from typing import Any, NamedTuple
 
 from taskgraph.errors import UsageError
+from taskgraph.loop.sandbox import audit, patches
 from taskgraph.loop.sandbox.file_times import made_here_at
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.state.origin import frame_of_program
 
 log = logging.getLogger(__name__)
@@ -52,21 +53,11 @@ _changed_twice: set[str] = set()
 _written_twice: set[str] = set()
 """The paths of files to which they have written again at places that they chose."""
 
-_is_watching = False
-_open_hdf5: Any = None
-"""The function of h5py that is replaced, or None."""
-
 
 def hide_files(thread: int, since: int, until: int) -> None:
     """From now on, let files that were made between two times seem not to exist for a thread."""
-    global _is_watching, _open_hdf5
     _undone[thread] = _Undone(since, until, refuses=False)
-    if not _is_watching:  # Python cannot remove an audit hook
-        _is_watching = True
-        sys.addaudithook(_look)
-    hdf5: Any = sys.modules.get("h5py.h5f")
-    if hdf5 is not None and _open_hdf5 is None:
-        _open_hdf5, hdf5.open = hdf5.open, _open_and_look
+    patches.apply(When.FAILURE, {})
 
 
 def refuse_files(thread: int) -> None:
@@ -84,14 +75,12 @@ def note_time(path: str | bytes | os.PathLike[Any]) -> None:
 
 def allow_files(thread: int | None = None) -> None:
     """Allow all files again, to a thread that begins, or to all threads after the job."""
-    global _open_hdf5
     if thread is not None:
         _undone.pop(thread, None)  # an earlier thread may have had the same number
         return
     for one in (_undone, _before, _made_again, _changed_twice, _written_twice):
         one.clear()
-    if _open_hdf5 is not None:
-        sys.modules["h5py.h5f"].open, _open_hdf5 = _open_hdf5, None  # type: ignore[attr-defined]
+    patches.undo(When.FAILURE)
 
 
 def is_hidden(path: Any) -> bool:
@@ -142,7 +131,7 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("os.listdir", "os.scandir"):
         _look_at_directory(arguments[0])
     elif event == "sqlite3.connect":
-        _look_at(arguments[0], changes=True)
+        look_at(arguments[0], changes=True)
     elif event == "open" and place_of(arguments[0]):
         path, mode, flags = arguments
         mode = mode or _mode_of(flags)
@@ -151,7 +140,7 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
             _before.pop(place_of(path), None)
             _changed_twice.discard(place_of(path))
         else:
-            _look_at(path, changes="a" in mode or "+" in mode, adds="a" in mode)
+            look_at(path, changes="a" in mode or "+" in mode, adds="a" in mode)
 
 
 def _mode_of(flags: int) -> str:
@@ -161,14 +150,6 @@ def _mode_of(flags: int) -> str:
     if flags & os.O_TRUNC:
         return "w"
     return "a" if flags & (os.O_APPEND | os.O_CREAT) else "r+" if flags & (os.O_WRONLY | os.O_RDWR) else "r"
-
-
-def _open_and_look(path: Any, flags: int | None = None, *arguments: Any, **keywords: Any) -> Any:
-    """Open a file for h5py."""
-    hdf5: Any = sys.modules["h5py.h5f"]
-    flags = hdf5.ACC_RDWR if flags is None else flags
-    _look_at(path, changes=flags != hdf5.ACC_RDONLY)
-    return _open_hdf5(path, flags, *arguments, **keywords)
 
 
 def place_of(path: Any) -> str:
@@ -190,7 +171,7 @@ def _look_at_directory(path: Any) -> None:
         )
 
 
-def _look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
+def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
     """Look at a file that this thread opens, to change it or only to read it.
 
     Without `adds` it writes to the same places as the first time. So the program may read the file afterwards.
@@ -219,3 +200,6 @@ def _look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
             "comm.open, or in a function that you give to comm.on_commit",
             place,
         )
+
+
+audit.listeners.append(_look)

@@ -13,7 +13,8 @@ from typing import Any, NoReturn
 
 from taskgraph._native.attribute_hook import add_hook, remove_hook
 from taskgraph.errors import UsageError
-from taskgraph.loop.comm.constants import loaded
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.state.origin import is_of_program
 
 RANK_VARIABLES = frozenset({"OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID"})
@@ -23,23 +24,21 @@ _USE_COMM = "use comm, the first argument of the function, and pass it to the fu
 
 _task_threads: set[int] = set()
 
-_Environment: Any = type(os.environ)
-_READ = _Environment.__getitem__
+_READ = type(os.environ).__getitem__
 
 
 def forbid_world(thread: int) -> None:
     """From now on, raise `UsageError` if this thread uses a communicator of processes, or reads its rank."""
     _task_threads.add(thread)
-    _Environment.__getitem__ = _read_variable
+    patches.wrap(When.JOB, "os._Environ.__getitem__", lambda _: _read_variable)
     for cls in _types():
         add_hook(_look_at_attribute, cls)
+        patches.note(When.JOB, f"mpi4py.MPI.{cls.__name__}", remove_hook)
 
 
 def allow_world() -> None:
-    """Allow all this again. Call this after the job."""
+    """Forget the threads of the tasks. Call this after the job."""
     _task_threads.clear()
-    _Environment.__getitem__ = _READ
-    remove_hook()
 
 
 def _look_at_attribute(value: Any, name: str) -> None:
@@ -47,7 +46,7 @@ def _look_at_attribute(value: Any, name: str) -> None:
     if threading.get_ident() not in _task_threads or name[:2] == "__" or not hasattr(type(value), name):
         return
     if is_of_processes(value):
-        owner = "COMM_WORLD" if value == loaded().COMM_WORLD else type(value).__name__
+        owner = "COMM_WORLD" if value == _mpi().COMM_WORLD else type(value).__name__
         _refuse(f"MPI.{owner}.{name}", "open the file with MPI.COMM_SELF" if owner == "File" else _USE_COMM)
 
 
@@ -68,16 +67,20 @@ def _read_variable(environment: Any, name: Any) -> Any:
     return value
 
 
+def _mpi() -> Any:
+    return sys.modules.get("mpi4py.MPI")
+
+
 def _types() -> tuple[Any, ...]:
-    mpi = loaded()
+    mpi = _mpi()
     return () if mpi is None else (mpi.Comm, mpi.File, mpi.Win)
 
 
 def is_of_processes(value: Any) -> bool:
     """Return whether a value is `MPI.COMM_WORLD`, or another object of MPI that connects processes."""
-    if not isinstance(value, _types()) or not value or value == loaded().COMM_SELF:  # false: it has been freed
+    if not isinstance(value, _types()) or not value or value == _mpi().COMM_SELF:  # false: it has been freed
         return False
-    if value == loaded().COMM_WORLD:
+    if value == _mpi().COMM_WORLD:
         return True
     group = type(value).Get_group(value)
     size = group.size

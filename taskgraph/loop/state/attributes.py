@@ -81,7 +81,7 @@ def lasting_attributes(value: object) -> dict[str, object]:
     """Return the attributes of an object, without what it computes once when it is read.
 
     These are the results of a `cached_property`, and of libraries caches, and private numbers and text. A sparse matrix
-    of SciPy notes in this way whether it is sorted.
+    notes in this way whether it is sorted.
     """
     is_of_user = is_of_program(type(value).__module__)
     return {

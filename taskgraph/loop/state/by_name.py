@@ -1,6 +1,6 @@
 """Find local variables that libraries read by their names.
 
-numexpr, DuckDB and others look for the names in a text among the variables of their caller. The bytecode does not show
+Some libraries look for the names in a text among the variables of their caller. The bytecode does not show
 this. So a variable counts as read if its name is in a text that the function uses.
 """
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.loop.state.tables import Table
-from taskgraph.loop.state.tensors import arrays_of
+from taskgraph.loop.state.adapter import adapter_of
+from taskgraph.loop.state.kind import Checked
 
 
 def is_same(one: Any, other: Any, levels: int) -> bool:
@@ -22,17 +22,16 @@ def is_same(one: Any, other: Any, levels: int) -> bool:
         return bool(one.hex() == other.hex() != "nan")  # -0.0 equals 0.0, and a NaN is known by its identity
     if not levels:
         return False
-    if isinstance(one, Table):
+    if isinstance(one, Checked):
         return bool(one.checksum == other.checksum)
     if isinstance(one, np.ndarray):
         return _has_same_data(one, other)
-    if type(one).__module__ == "torch":
-        return all(_has_same_data(*pair) for pair in zip(arrays_of(one), arrays_of(other), strict=True))
     if isinstance(one, dict):
         return list(one) == list(other) and all(is_same(one[name], other[name], levels - 1) for name in one)
     if isinstance(one, list | tuple):
         return len(one) == len(other) and all(is_same(*pair, levels - 1) for pair in zip(one, other, strict=True))
-    return False
+    arrays = adapter_of(type(one)).arrays
+    return arrays is not None and all(_has_same_data(*pair) for pair in zip(arrays(one), arrays(other), strict=True))
 
 
 def _has_same_data(one: Any, other: Any) -> bool:

@@ -1,19 +1,18 @@
-"""Copy those objects of libraries whose own pickles would make something else of them."""
+"""Pickle the classes and sentinels of libraries by the names of their variables. A copy would be another object."""
 
 from __future__ import annotations
 
 import copyreg
 import importlib
 import sys
-from collections.abc import Mapping
 from typing import Any
 
 from taskgraph.loop.state.attributes import attributes_of, builtin_type, dict_of
+from taskgraph.loop.state.kind import Reduced
 from taskgraph.loop.state.origin import is_of_program
-from taskgraph.loop.state.views import Reduced
 
 
-def reduce_of_library(value: Any) -> Reduced | None:
+def reduce_constant(value: Any) -> Reduced | None:
     """Return how to make an object again. None: pickle knows how."""
     cls = type(value)
     if id(value) in _names and (isinstance(value, type) or _is_sentinel(value)):
@@ -21,17 +20,6 @@ def reduce_of_library(value: Any) -> Reduced | None:
     if isinstance(value, type) and cls in copyreg.dispatch_table:  # cloudpickle does not ask the metaclass
         found = copyreg.dispatch_table[cls](value)
         return found if isinstance(found, tuple) else None
-    sympy: Any = sys.modules.get("sympy")
-    if isinstance(value, getattr(sympy, "Basic", ())) and getattr(value, "_args", None):
-        attributes = {name: one for name, one in attributes_of(value).items() if name not in _CACHES_OF_SYMPY}
-        return _expression, (cls, attributes)
-    shapely: Any = sys.modules.get("shapely")
-    if isinstance(value, getattr(shapely, "Geometry", ())) and (grid := shapely.get_precision(value)):
-        return _geometry, (value.__reduce__(), grid)
-    chemistry: Any = sys.modules.get("rdkit.Chem")
-    if cls is getattr(chemistry, "Mol", None) and not vars(value):
-        options = chemistry.PropertyPickleOptions
-        return cls, (value.ToBinary(options.AllProps | options.CoordsAsDouble),)
     return None
 
 
@@ -58,19 +46,3 @@ def _constant(module: str, name: str) -> object:
     if name in _variables.get(module, ()):
         return _variables[module][name]
     return getattr(importlib.import_module(module), name)
-
-
-_CACHES_OF_SYMPY = "_mhash", "_assumptions"
-
-
-def _expression(cls: Any, attributes: Mapping[str, object]) -> object:
-    """Return an expression of SymPy as it was. Its class would evaluate it: ``2*(x + 1)`` would become ``2*x + 2``."""
-    expression = sys.modules["sympy"].Basic.__new__(cls)
-    for name, one in attributes.items():
-        object.__setattr__(expression, name, one)
-    return expression
-
-
-def _geometry(made: Reduced, grid: float) -> object:
-    """Return a geometry of Shapely with its precision."""
-    return sys.modules["shapely"].set_precision(made[0](*made[1]), grid, mode="pointwise")

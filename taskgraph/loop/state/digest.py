@@ -18,13 +18,11 @@ from numpy.typing import NDArray
 
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.process.walks import reach_outside
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
-from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED
+from taskgraph.loop.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
 from taskgraph.loop.state.random_state import is_of_process
-from taskgraph.loop.state.tables import checksum_of_table, is_of_pandas
-from taskgraph.loop.state.tensors import TENSOR, arrays_of
 from taskgraph.loop.state.views import offset_of
 from taskgraph.loop.state.walk import Walk
 
@@ -60,15 +58,15 @@ def fingerprint(
     found = {path: checksum(value) for path, value in atoms.items()}
     walk = reach_outside(roots, leave_out, known=known) if shared else _WalkWithoutCaches(leave_out).over(roots)
     for path, value, kind in walk:
-        if path.endswith(BASE) or (not shared and is_whole(value)):
+        if kind is SCRATCH or path.endswith(BASE) or (not shared and adapter_of(type(value)).is_whole):
             continue
-        if isinstance(value, np.ndarray):
+        if isinstance(value, np.ndarray) and not kind.is_given:
             content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
             found[path] = content ^ offset_of(value)
         elif arrays is not None or not kind.has_hidden_state:
             found[path] = _checksum_of(value, kind, shared)
         elif not is_of_process(value):
-            found[path] = checksum(kind.content(value))
+            found[path] = checksum(kind.hidden(value))
         if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
             found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
     return found
@@ -76,10 +74,12 @@ def fingerprint(
 
 def checksum_of_content(value: Any, kind: Kind) -> int:
     """Return a checksum of all that an object contains itself, without the objects that it refers to."""
-    if isinstance(value, np.ndarray):
+    if kind is SCRATCH:
+        return 0
+    if isinstance(value, np.ndarray) and not kind.is_given:
         return _checksum_of_array(value, False)
     if kind.has_hidden_state:
-        return 0 if is_of_process(value) else checksum(kind.content(value))
+        return 0 if is_of_process(value) else checksum(kind.hidden(value))
     return checksum(kind.content(value)) if kind is MEMORY else _checksum_of(value, kind, False)
 
 
@@ -97,8 +97,10 @@ def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
 
 def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
     """Return a checksum of the numbers and the text among the parts of an object, or of its type."""
-    if kind is TENSOR:
-        return checksum([checksum(part) for part in arrays_of(value)])
+    if kind.is_given:
+        return checksum(type(value).__name__)
+    if kind.is_tensor or (shared and adapter_of(type(value)).digest):
+        return checksum_of_data(value)
     if kind is OPAQUE:
         return checksum(kind.content(value))
     inner = value
@@ -123,9 +125,8 @@ def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
 
 def checksum_of_data(value: Any) -> int:
     """Return a checksum of an array, a tensor or a table."""
-    if is_of_pandas(type(value)):
-        return checksum_of_table(value)
-    return checksum(value if isinstance(value, np.ndarray) else [checksum(part) for part in arrays_of(value)])
+    digest = adapter_of(type(value)).digest
+    return checksum(value) if digest is None else digest(value)
 
 
 def differing(before: Prints, after: Prints) -> list[str]:
@@ -135,8 +136,6 @@ def differing(before: Prints, after: Prints) -> list[str]:
 
 def checksum(value: Any) -> int:
     """Return a checksum of an array, or of the printed form of another object."""
-    if type(value).__module__ == "torch":  # the state of a generator
-        value = value.numpy()
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         lead = repr((value.shape, value.dtype.str)).encode()
         flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)

@@ -17,11 +17,11 @@ from weakref import ProxyTypes
 import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
-from taskgraph.loop.state.digest import checksum, checksum_of_content
-from taskgraph.loop.state.figures import is_whole
+from taskgraph.loop.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of
+from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.loop.state.origin import is_of_library
 
 MOST_ITEMS = 100
@@ -114,10 +114,12 @@ class Missing:
 def _entry(slot: Slot, paths: Mapping[int, str]) -> tuple[Entry, list[Slot]]:
     """Return the entry of an object, and the slots within it, each with its addition to the path."""
     value = slot.value
-    if isinstance(value, Missing) or is_whole(value) or is_of_library(value):
+    if isinstance(value, Missing) or adapter_of(type(value)).is_whole or is_of_library(value):
         return Entry(slot, 0, type(value).__name__), []
     try:
         kind = kind_of(value)
+        if kind is None and (adapter := adapter_of(type(value))).is_given and adapter.named_state:
+            return Entry(slot, checksum(fingerprint(adapter.named_state(value) or {}, ())), type(value).__name__), []
         if kind is None or kind is REDUCED:
             return Entry(slot, _digest_of_pickle(value), type(value).__name__, kind, is_opaque=True), []
         if kind is OBJECT:
@@ -129,7 +131,7 @@ def _entry(slot: Slot, paths: Mapping[int, str]) -> tuple[Entry, list[Slot]]:
         inner = [Slot(label, one) for label, one in parts if not isinstance(one, ATOMS)]
         made = [one.path for one in inner if kind.levels and id(one.value) not in paths and _is_in_place(one.value)]
         digest = checksum([checksum_of_content(value, kind), len(parts), made])
-        return Entry(slot, digest, _form(value), kind), inner
+        return Entry(slot, digest, "" if kind is SCRATCH else _form(value), kind), inner
     except Exception:  # of a library outside of the function: a boundary says why an object cannot be kept
         return Entry(slot, 0, type(value).__name__), []
 

@@ -169,15 +169,6 @@ def _size(text: str, file: Any) -> int:
     return len(f".{text}".encode(file.encoding, file.errors)) - len(".".encode(file.encoding))
 
 
-def skip_rows(reader: Any, rows: int) -> None:
-    """Let a new reader of pandas go on after this many rows. It cannot seek, so it reads them again."""
-    while reader._currow < rows:
-        try:
-            reader.get_chunk(min(reader.chunksize or _AHEAD, rows - reader._currow))
-        except StopIteration:
-            raise UsageError("a table that the loop reads in chunks has fewer rows than before") from None
-
-
 class _FileToRead(Kind):
     """A file that is only read. Its state is the position."""
 
@@ -186,16 +177,6 @@ class _FileToRead(Kind):
 
     def fill(self, value: Any, content: Any) -> None:
         seek(value, content)
-
-
-class _TableToRead(Kind):
-    """What ``pandas.read_csv`` returns if it reads in chunks."""
-
-    def content(self, value: Any) -> Any:
-        return value._currow
-
-    def fill(self, value: Any, content: Any) -> None:
-        skip_rows(value, content)
 
 
 class _MemoryFile(Kind):
@@ -233,10 +214,4 @@ class _Writer(Kind):
         return [(".write", one) for one in gc.get_referents(value) if callable(one)]
 
 
-FILE_TO_READ, TABLE_TO_READ, MEMORY_FILE, READER, WRITER = (
-    _FileToRead(),
-    _TableToRead(),
-    _MemoryFile(),
-    _Reader(),
-    _Writer(),
-)
+FILE_TO_READ, MEMORY_FILE, READER, WRITER = _FileToRead(), _MemoryFile(), _Reader(), _Writer()

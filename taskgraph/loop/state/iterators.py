@@ -85,6 +85,7 @@ class _Iterator(Kind):
     """An iterator of Python, such as an `itertools.count`. What it iterates over is a part of it."""
 
     levels = 4
+    order = 2  # after what it iterates over
     has_hidden_state = True
 
     def parts(self, value: Any) -> Parts:

@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
 Parts = Iterable[tuple[str, object]]
+
+Reduced = tuple[Any, ...]
+"""What ``__reduce__`` returns: a function and its arguments."""
+
+
+class Hooks(NamedTuple):
+    """One kind of hooks of an object. The handle of a hook refers to `table`, so that has to stay the same object."""
+
+    name: str
+    table: dict[int, Any]
+    hooks: list[tuple[int, Any]]
+
+
+class Checked(NamedTuple):
+    """A content that is compared by its checksum."""
+
+    checksum: int
+    copy: Any
 
 
 class Memory(NamedTuple):
@@ -46,6 +64,12 @@ class Kind:
         Whether the object only refers to others, or its content does not matter.
     is_made_again
         Whether a restarted function makes the content again, so that it is not saved.
+    is_tensor
+        Whether the object has hooks, and may share its memory with arrays.
+    is_given
+        Whether the program has said what belongs to the object, so that nothing else looks into it.
+    order
+        Objects of a higher order are filled later. The hash of a key may depend on its attributes.
     """
 
     levels = 0
@@ -54,6 +78,9 @@ class Kind:
     has_names = False
     is_fixed = False
     is_made_again = False
+    is_tensor = False
+    is_given = False
+    order = 0
 
     def parts(self, value: Any) -> Parts:
         """Return the objects that this one refers to, each with its addition to the path."""
@@ -62,6 +89,18 @@ class Kind:
     def content(self, value: Any) -> Any:
         """Return the state to save, which may refer to other objects, or None."""
         return None
+
+    def borrow(self, value: Any) -> Any:
+        """Return the same as `content`, or something for `fill` that is valid only until the object changes."""
+        return self.content(value)
+
+    def hidden(self, value: Any) -> object:
+        """Return what the checksum of a hidden state is computed from."""
+        return self.content(value)
+
+    def has(self, value: Any, content: Any) -> bool:
+        """Return True if an object surely has a content, and that is quick to tell."""
+        return False
 
     def fill(self, value: Any, content: Any) -> None:
         """Restore a saved state in place."""
@@ -76,3 +115,14 @@ class Kind:
     def items(self, value: Any) -> object:
         """Return the object that tells quickly whether the content has changed (`Seen`). None: there is none."""
         return None
+
+    def hooks(self, value: Any) -> list[Hooks]:
+        """Return the hooks that a tensor has now."""
+        return []
+
+    def set_hooks(self, value: Any, hooks: Iterable[Hooks]) -> None:
+        """Give a tensor these hooks, and no others."""
+
+    def set_aside(self, value: Any) -> Callable[[], None]:
+        """Return a function that restores what a task has of a tensor apart from its content."""
+        return lambda: None

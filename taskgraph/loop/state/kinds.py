@@ -20,7 +20,6 @@ import pickle
 import random
 import sqlite3
 import struct
-import sys
 import threading
 import types
 import warnings
@@ -35,6 +34,7 @@ import xxhash
 
 from taskgraph._native.sets import fill_set, layout_of
 from taskgraph.loop.sandbox.databases import path_of
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, PerType, adapter_of, full_name, libraries
 from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
     ATOMS,
@@ -55,7 +55,6 @@ from taskgraph.loop.state.files import (
     FILE_TO_READ,
     MEMORY_FILE,
     READER,
-    TABLE_TO_READ,
     WRITER,
     is_closed_file,
     is_for_reading,
@@ -65,9 +64,8 @@ from taskgraph.loop.state.generators import SUSPENDED
 from taskgraph.loop.state.iterators import ITERATOR
 from taskgraph.loop.state.kind import Kind, Memory, Parts
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
+from taskgraph.loop.state.packed import ArrayContent, is_large
 from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
-from taskgraph.loop.state.tables import checksum_of_table, columns_of, is_of_pandas
-from taskgraph.loop.state.tensors import TENSOR, state_dict_of
 from taskgraph.loop.state.views import base_of
 
 IDENTITIES = (
@@ -79,13 +77,6 @@ IDENTITIES = (
 
 BASE = "(base)"
 """Ends the path of an array that only its view leads to. Of this array the program sees no more than the view."""
-
-MADE_AGAIN = frozenset({
-    ("builtins", "SuperLU"), ("mpi4py.MPI", "Op"), ("cffi.api", "FFI"),
-    ("cffi.api", "_make_ffi_library.<locals>.FFILibrary"),
-})  # fmt: skip
-"""Types, by module and name, whose objects never change but cannot be pickled. The restarted function has made an equal
-one."""
 
 
 def may_be_address(value: object) -> TypeGuard[int]:
@@ -115,6 +106,9 @@ class _Array(Kind):
         if is_elsewhere:
             return (None, attributes) if attributes else None
         return np.array(value, copy=True, subok=False), attributes
+
+    def borrow(self, value: Any) -> Any:
+        return (ArrayContent(value), {}) if is_large(value) and value.flags.writeable else self.content(value)
 
     def fill(self, value: Any, content: Any) -> None:
         data, attributes = content
@@ -193,6 +187,7 @@ class _MemoryView(Kind):
 
 class _Set(Kind):
     levels = 2
+    order = 1
 
     def parts(self, value: Any) -> Parts:
         return named(attributes_of(value))
@@ -219,6 +214,7 @@ class _Dict(Kind):
     """A dictionary. Its attributes may be its items, after ``self.__dict__ = self``."""
 
     levels = 2
+    order = 1
 
     def parts(self, value: Any) -> Parts:
         for at, (key, item) in enumerate(self._copy(value).items()):
@@ -362,19 +358,6 @@ class _Cached(Kind):
         return [(".__wrapped__", value.__wrapped__)]
 
 
-class _Bar(Kind):
-    """A bar of `tqdm`. A program may read how far it is."""
-
-    levels = 1
-    is_fixed = True
-
-    def content(self, value: Any) -> Any:
-        return getattr(value, "n", None)
-
-    def fill(self, value: Any, content: Any) -> None:
-        value.n = content
-
-
 class _Event(Kind):
     levels = 1
     has_attributes = False
@@ -446,8 +429,8 @@ class _Opaque(Kind):
     """An object that is pickled with what refers to it. Its content here is only a checksum."""
 
     def content(self, value: Any) -> Any:
-        if is_of_pandas(type(value)):  # its pickle changes when it is read
-            return checksum_of_table(value)
+        if digest := adapter_of(type(value)).digest:  # the pickle of a table changes when it is read
+            return digest(value)
         found = xxhash.xxh3_64()
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
             found.update(_progress_of(value))
@@ -582,7 +565,14 @@ class _Reduced(Kind):
 _DEEP = 8
 """So many levels of containers in a state are compared."""
 
-AS_IT_IS, MEMORY, CALLER, _BAR = Kind(), _Memory(), _Caller(), _Bar()
+
+class _Scratch(Kind):
+    """An object whose content does not matter to the result."""
+
+    is_fixed = is_given = True
+
+
+AS_IT_IS, MEMORY, CALLER, SCRATCH = Kind(), _Memory(), _Caller(), _Scratch()
 LOCK, OPAQUE, METHOD, NAMES, DECIMALS = Kind(), _Opaque(), _Method(), _Names(), _Decimals()
 SEQUENCE, SET, DICT, TUPLE = _Sequence(), _Set(), _Dict(), _Tuple()
 HANDLERS = _Sequence(is_made_again=True)
@@ -622,28 +612,21 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     ((tuple, frozenset), TUPLE),
     (types.ModuleType, NAMES),
 )
-HASHED = (DICT, SET)
-"""These are filled last, because the hash of a key may depend on its attributes."""
 OBJECT, REDUCED, RECORD = _Object(), _Reduced(), _Record()
 
 
 def kind_of(value: object) -> Kind | None:
     """Return how to restore an object in place. None: it is pickled with the object that refers to it."""
-    known = _of_types.get(type(value), None)
-    if known is None:
-        known = _of_types[type(value)] = _kind_of_type(type(value)) or _DEPENDS
+    if id(value) in SCRATCH_OBJECTS:
+        return SCRATCH
+    known = _of_types.get(id(type(value))) or _of_types(type(value))
     if known is METHOD:
         owner = getattr(value, "__self__", None)  # if it is pickled, it is another one after a restart
         return METHOD if isinstance(owner, _WITH_LASTING_METHODS) or kind_of(owner) is not None else None
     if known is not _DEPENDS:
-        return known
+        return None if known is _REPLACED else known
     if _is_copied_by_program(type(value)) and not any(map(is_refused_by_pickle, attributes_of(value).values())):
         return OBJECT
-    torch: Any = sys.modules.get("torch")
-    if torch is not None and isinstance(value, torch.Tensor):
-        return TENSOR
-    if torch is not None and isinstance(value, torch.Generator):
-        return STATEFUL_GENERATOR
     if is_for_reading(value):
         return FILE_TO_READ
     if is_standard_stream(value) or is_closed_file(value):
@@ -666,7 +649,7 @@ def kind_of(value: object) -> Kind | None:
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None
 
 
-def is_filled_once(cls: type) -> bool:
+def _is_filled_once(cls: type) -> bool:
     """Return whether the `__setstate__` of a compiled class is only made for new objects.
 
     With pybind11, nanobind and Boost this method constructs the object. In other compiled libraries it may add to the
@@ -676,18 +659,23 @@ def is_filled_once(cls: type) -> bool:
     if not isinstance(method, types.MethodDescriptorType):
         return type(method).__name__ in ("instancemethod", "nb_method") or type(method).__module__ == "Boost.Python"
     package = method.__objclass__.__module__.partition(".")[0]
-    return package not in sys.stdlib_module_names and package not in ("numpy", "scipy", "sklearn", "pandas", "torch")
+    return package not in libraries.in_place
+
+
+is_filled_once = PerType(_is_filled_once)
 
 
 _WITH_LASTING_METHODS = *ATOMS, io.IOBase, type(datetime.datetime_CAPI)
 """The last one is what the functions of a library in C++ belong to."""
 
-_of_types: weakref.WeakKeyDictionary[type, Kind] = weakref.WeakKeyDictionary()
-_DEPENDS = Kind()
+_DEPENDS, _REPLACED = Kind(), Kind()
 
 
-def _kind_of_type(cls: type) -> Kind | None:
-    """Return how to restore all objects of a type. None: that depends on the object."""
+def _kind_of_type(cls: type) -> Kind:
+    """Return how to restore all objects of a type, or `_DEPENDS` if that depends on the object."""
+    adapter = adapter_of(cls)
+    if adapter.is_given:
+        return adapter.kind or _REPLACED
     if issubclass(cls, tuple) and cls.__dictoffset__:
         return RECORD
     for types_, kind in _KINDS:
@@ -695,46 +683,35 @@ def _kind_of_type(cls: type) -> Kind | None:
             return kind
     if issubclass(cls, ctypes._SimpleCData) and getattr(cls, "_type_", "P") not in "PzZO":  # these are pointers
         return MEMORY
-    if cls.__name__ == "PjitFunction":  # of `jax.jit`
-        return CALLER
-    if is_of_bar(cls.__module__):
-        return _BAR if hasattr(cls, "set_postfix") else AS_IT_IS
-    if (cls.__module__, cls.__name__) == ("pandas.io.parsers.readers", "TextFileReader"):
-        return TABLE_TO_READ
-    if cls is object or (cls.__module__, cls.__qualname__) in MADE_AGAIN:
+    if adapter.kind is not None:
+        return adapter.kind
+    if cls is object or full_name(cls) == "mpi4py.MPI.Op":
         return AS_IT_IS  # a program compares it by `is`, or only calls it
     own = any(hasattr(cls, name) for name in ("__setstate__", "__next__"))
     is_ordinary = not own and getattr(cls, "__reduce__") is getattr(object, "__reduce__")  # noqa: B009
-    return OBJECT if is_ordinary and (cls.__dictoffset__ or slots_of(cls)) else None
+    return OBJECT if is_ordinary and (cls.__dictoffset__ or slots_of(cls)) else _DEPENDS
 
 
-def named_state(value: object) -> Mapping[str, object] | None:
-    """Return what readers of a checkpoint get of an object in place of its attributes, or None."""
-    return columns_of(value) or state_dict_of(value)
+_of_types = PerType(_kind_of_type)
 
 
 def is_data(value: object) -> bool:
     """Return whether a value is an array, a tensor or a table."""
-    torch: Any = sys.modules.get("torch")
-    is_tensor = torch is not None and isinstance(value, torch.Tensor)
-    return is_tensor or isinstance(value, np.ndarray) or is_of_pandas(type(value))
+    return isinstance(value, np.ndarray) or adapter_of(type(value)).digest is not None
 
 
-def is_of_bar(module: object) -> bool:
-    """Return whether a module shows how far the program is, and does no more than to pass on the steps."""
-    return str(module).startswith(("tqdm", "rich.progress")) and not str(module).startswith("tqdm.contrib")
+def size_of_data(value: object) -> int:
+    """Return the number of bytes of an array, a tensor or a table. Anything else counts as 0."""
+    size = adapter_of(type(value)).size
+    return value.nbytes if isinstance(value, np.ndarray) else 0 if size is None else size(value)
 
 
+@PerType
 def _is_copied_by_program(cls: type) -> bool:
     """Return whether the program defines how to copy objects of a class. Their copies may lack some attributes."""
-    known = _copied_by_program.get(cls)
-    if known is None:
-        is_ordinary = builtin_type(cls) is object and not is_of_pandas(cls)
-        known = _copied_by_program[cls] = is_ordinary and defines(cls, _COPYING)
-    return known
+    return builtin_type(cls) is object and adapter_of(cls).digest is None and defines(cls, _COPYING)
 
 
-_copied_by_program: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 _COPYING = "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__"
 
 
@@ -756,7 +733,7 @@ _OF_CONTAINERS = *ATOMS, list, set, types.FunctionType, types.MethodType, types.
 def is_refused_by_pickle(value: Any) -> bool:
     """Return whether an object can neither be restored in place nor be copied, such as an open file."""
     is_proxy = type(value) in weakref.ProxyTypes  # which seems to be of the type of its target
-    if is_proxy or isinstance(value, ATOMS) or _is_copied_by_program(type(value)):
+    if is_proxy or isinstance(value, ATOMS) or _is_copied_by_program(type(value)) or adapter_of(type(value)).is_given:
         return False
     try:
         if kind_of(value) is None:
@@ -769,7 +746,7 @@ def is_refused_by_pickle(value: Any) -> bool:
 def _says_its_state(value: object) -> bool:
     """Return whether `__setstate__` restores an object, and its attributes do not suffice."""
     has = hasattr(type(value), "__setstate__") and hasattr(value, "__reduce_ex__")
-    return has and not hasattr(value, "_modules") and not hasattr(value, "param_groups")
+    return has and not adapter_of(type(value)).by_attributes
 
 
 def _builtin(value: object, types_: tuple[Any, ...]) -> Any:

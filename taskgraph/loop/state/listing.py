@@ -10,7 +10,7 @@ import numpy as np
 
 from taskgraph.loop.state.attributes import ATOMS
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.tensors import TENSOR
+from taskgraph.loop.state.kinds import SCRATCH, size_of_data
 from taskgraph.loop.state.views import base_of
 from taskgraph.loop.state.walk import reach
 
@@ -30,8 +30,12 @@ def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str
 
 def _size(value: Any, kind: Kind) -> int:
     """Return the size of an object without the objects that it refers to."""
-    if kind is TENSOR:
-        return int(value.nbytes)
+    if kind is SCRATCH:
+        return 0
+    if kind.is_given:
+        return sum(_size(one, its) for _, one, its in reach({"": kind.borrow(value)}))
+    if kind.is_tensor:
+        return size_of_data(value)
     if isinstance(value, np.ndarray):
         return 0 if base_of(value) is not None else value.nbytes
     return sys.getsizeof(value) + sum(sys.getsizeof(part) for _, part in kind.parts(value) if isinstance(part, ATOMS))

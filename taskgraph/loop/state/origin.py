@@ -16,15 +16,29 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 from weakref import WeakKeyDictionary
 
+REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""Our functions that a job puts in place of others, each with the name of that place. The program may hold them."""
+
+ORIGINALS: dict[Any, Any] = {}
+"""The originals of those among them that a function finds only when it is restarted."""
+
+
+def imported(name: str) -> Any:
+    """Return what a dotted name stands for, or None if it has not been imported. This imports nothing."""
+    if name in sys.modules or "." not in name:
+        return sys.modules.get(name)
+    owner, _, last = name.rpartition(".")
+    return getattr(imported(owner), "__dict__", {}).get(last)
+
 
 def is_of_program(module: str | None) -> bool:
     """Tell whether a module belongs to the user's program, and not to a library. Code run by `exec` may have none."""
-    if module is None:
+    if not isinstance(module, str):  # a compiled metaclass has a descriptor there
         return False
     if module == "__main__" or module.partition(".")[0] in _own_packages:
         return True
     file = getattr(sys.modules.get(module), "__file__", None) or ""
-    if file and not os.path.isabs(file) and "." in module:  # `torch.ops` names a file that does not exist
+    if file and not os.path.isabs(file) and "." in module:  # a library may name a file that does not exist
         return is_of_program(module.rpartition(".")[0])
     return bool(file) and module[:9] != "taskgraph" and not is_library(file)
 
@@ -76,14 +90,16 @@ def runs_program(thread: threading.Thread) -> bool:
     return isinstance(function, types.FunctionType | types.MethodType) and is_of_program(function.__module__)
 
 
-_WITH_OWN_FILES = frozenset({
-    "taskgraph", "numba", "joblib._store_backends", "diskcache", "matplotlib", "multiprocessing", "logging",
-    "importlib",
-})  # fmt: skip
-"""Packages and modules that open and look for files of their own."""
+WITH_OWN_FILES = {"taskgraph", "multiprocessing", "logging", "importlib"}
+"""Packages and modules that open and look for files of their own. Adapters add theirs."""
 
 _BETWEEN = tuple(f"taskgraph.loop.{name}." for name in ("state", "sandbox", "process", "adapters"))
 """Our functions that the program calls in place of those of Python."""
+
+
+def has_own_files(module: str) -> bool:
+    """Return whether a module opens files for itself, and not for the program that has called it."""
+    return not WITH_OWN_FILES.isdisjoint((module, module.partition(".")[0])) and not module.startswith(_BETWEEN)
 
 
 def frame_of_program() -> types.FrameType | None:
@@ -95,8 +111,7 @@ def frame_of_program() -> types.FrameType | None:
         return None
     frame: types.FrameType | None = sys._getframe(1)
     while frame is not None and not is_of_program(module := str(frame.f_globals.get("__name__"))):
-        is_own = not _WITH_OWN_FILES.isdisjoint((module, module.partition(".")[0]))
-        if is_own and not module.startswith(_BETWEEN):
+        if has_own_files(module):
             return None
         frame = frame.f_back
     return frame
@@ -121,6 +136,11 @@ def own_work() -> Iterator[None]:
 
 _STANDARD = os.path.dirname(os.__file__)
 _PACKAGES = ("/site-packages/", "/dist-packages/")
+
+
+def is_installed(file: str) -> bool:
+    """Tell by its path alone whether a file lies among installed packages, or belongs to Python."""
+    return file.startswith(_STANDARD) or any(part in file for part in _PACKAGES)
 
 
 @lru_cache(10_000)

@@ -47,6 +47,12 @@ class Packed(NamedTuple):
         return self._replace(large=copies)
 
 
+class ArrayContent(NamedTuple):
+    """Stands for the content of an array that the restored function also has."""
+
+    array: NDArray[Any]
+
+
 def is_large(value: object) -> bool:
     """Return whether a value is stored apart."""
     if type(value) is bytes:

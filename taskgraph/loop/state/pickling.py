@@ -12,14 +12,15 @@ import gc
 import io
 import operator
 import pickle
+import pkgutil
 import sys
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import cloudpickle
 import numpy as np
@@ -28,17 +29,15 @@ from numpy.typing import NDArray
 from taskgraph._native.atoms import SkipsAtoms, checksum_of_atoms
 from taskgraph._native.sets import fill_set, layout_of
 from taskgraph.loop.cpython.flow import assigned
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, PerType, adapter_of, libraries, mark_as_scratch
 from taskgraph.loop.state.attributes import array_attributes
-from taskgraph.loop.state.constants import reduce_of_library
+from taskgraph.loop.state.constants import reduce_constant
 from taskgraph.loop.state.dict_views import reduce_dict_view
 from taskgraph.loop.state.files import reduce_file, reduce_reader
 from taskgraph.loop.state.generators import reduce_generator
 from taskgraph.loop.state.kinds import reduced
-from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_program
-from taskgraph.loop.state.packed import Large, Packed, from_parts, is_large
-from taskgraph.loop.state.tables import reduce_table
-from taskgraph.loop.state.tensor_hooks import hooks_of, with_hooks
-from taskgraph.loop.state.tensors import Storages, reduce_loader, reduce_tensor
+from taskgraph.loop.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
+from taskgraph.loop.state.packed import ArrayContent, Large, Packed, from_parts, is_large
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.loop.state.walk import Unkeepable
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
@@ -48,12 +47,6 @@ from taskgraph.program.pickled_names import find as find_ours
 
 class CannotCopy(pickle.PicklingError):
     """An object cannot be pickled. The message says what to write instead."""
-
-
-class ArrayContent(NamedTuple):
-    """Stands for the content of an array that the restored function also has."""
-
-    array: NDArray[Any]
 
 
 def dumps(value: object) -> bytes:
@@ -115,7 +108,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         paths: Mapping[int, str],
         task: object,
         large: list[Large] | None,
-        memory: Iterable[object] = (),
+        memory: Sequence[object] = (),
         *,
         is_deep: bool = False,
     ) -> None:
@@ -123,7 +116,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._is_deep = is_deep
         self._nested = 0
         self._later: list[tuple[object, object]] = []
-        self._storages = Storages(memory)
+        self._memory = [make(memory) for make in libraries.shared_memory]
+        self._scratch: set[int] = set()
         self.paths = paths
         self._task = task
         self.large = large
@@ -196,6 +190,9 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         path = self.paths.get(id(value))
         if path is not None:
             return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
+        if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._task is not _NO_TASK:
+            self._scratch.add(id(value))  # the loop has made it, so a restart needs a copy
+            self._later.append((value, None))
         if type(value) is float and value != value:
             return ("nan", id(value))
         if type(value) is set or type(value) is frozenset:
@@ -206,9 +203,10 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return self._iterator(value)
         if type(value) is ArrayContent:
             return self._large(value.array)
-        if self.large is None or not is_large(value) or (type(value) is not bytes and self._storages.is_shared(value)):
+        if self.large is None or not is_large(value):
             return None
-        return self._large(value)
+        is_shared = type(value) is not bytes and any(one.is_shared(value) for one in self._memory)
+        return None if is_shared else self._large(value)
 
     def _is_known(self, value: object) -> bool:
         return value is self._task or id(value) in self.paths
@@ -243,29 +241,32 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
+        adapter, is_state = adapter_of(type(value)), self._task is not _NO_TASK
+        if adapter.reduce is not None and (made := reduce_constant(value) or adapter.reduce(value, is_state)):
+            return made
         if type(value) not in self.types:
             self.types.add(type(value))
-            _refuse_other_class(value)
+            if is_copied_as_another_class(value):
+                raise pickle.PicklingError(f"its copies are of another class than this {type(value).__name__}")
         if type(value) in weakref.ProxyTypes:  # first, because it seems to be of the type of its target
             return self._reduce_proxy(value)
+        if type(value) is types.FunctionType and value in REPLACEMENTS:
+            return pkgutil.resolve_name, (REPLACEMENTS[value],)
         if ours := reduce_ours(value):
             return ours
         if isinstance(value, type | types.FunctionType) and is_at_module_level(value):
             return value.__qualname__  # cloudpickle would make a second class of one in the user's script
         if isinstance(value, type) and issubclass(value, ctypes.Array):
             return operator.mul, (value._type_, value._length_)
-        if made := reduce_of_library(value):
+        if made := reduce_constant(value):
             return made
         if isinstance(value, type):
             return _with_full_name(value, super().reducer_override(value))
         if type(value).__module__ == "itertools":
             return reduced(value)
-        torch: Any = sys.modules.get("torch")
-        is_tensor = torch is not None and isinstance(value, torch.Tensor)
-        if is_tensor and self._task is not _NO_TASK and hooks_of(value):  # a result or a message needs no hooks
-            return with_hooks(self._storages.reduce(value) or value.__reduce_ex__(5), value)
-        if shared := self._storages.reduce(value):
-            return shared
+        for memory in self._memory:
+            if shared := memory.reduce(value, is_state):
+                return shared
         if isinstance(value, types.CodeType):
             return _code, (value.co_filename, *self.dispatch_table[types.CodeType](value))
         if view := reduce_dict_view(value) or reduce_memoryview(value):
@@ -275,8 +276,6 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_weak_reference(value)
         if isinstance(value, types.GeneratorType):
             return reduce_generator(value)
-        if made := reduce_loader(value) or reduce_table(value):
-            return made
         if file := reduce_file(value) or reduce_reader(value):
             return file
         if isinstance(value, futures.Future):
@@ -298,22 +297,16 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return view
         if type(value) is np.ndarray and not value.dtype.hasobject:
             return reduce_array(value)
-        if is_tensor:
-            return reduce_tensor(value) or super().reducer_override(value)
         return super().reducer_override(value)
 
 
-def _refuse_other_class(value: Any) -> None:
-    """Refuse an object of a class that a library has made, if its copies would be of another one."""
+def is_copied_as_another_class(value: Any) -> bool:
+    """Return whether a library has made the class of an object, and copies of the object would be of another one."""
     cls = type(value)
     if not isinstance(cls.__reduce__, types.FunctionType) or is_of_program(cls.__module__) or is_at_module_level(cls):
-        return
+        return False
     copy = reduced(value)
-    if isinstance(copy, tuple) and type(copy[0](*copy[1])) is not cls:
-        why = f"its copies are of another class than this {cls.__name__}"
-        if cls.__module__.partition(".")[0] != "pint":
-            raise pickle.PicklingError(why)
-        raise CannotCopy(f"{why}. Make the registry at module level, and give it to pint.set_application_registry")
+    return isinstance(copy, tuple) and type(copy[0](*copy[1])) is not cls
 
 
 def _with_full_name(cls: type, made: Any) -> Any:
@@ -404,6 +397,7 @@ def _done(result: object, error: BaseException | None) -> futures.Future[object]
     return future
 
 
+@PerType
 def may_fail_to_load(cls: type) -> bool:
     """Tell whether a class of the program says itself how to make an object again, and may be wrong.
 
@@ -487,7 +481,7 @@ class StateUnpickler(Unpickler):
             while self._stream.tell() < self._size:
                 later += super().load()
         for one, content in later:
-            fill_whole(one, content)
+            mark_as_scratch(one) if content is None else fill_whole(one, content)
         return value
 
     def persistent_load(self, name: Any) -> object:

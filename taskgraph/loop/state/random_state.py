@@ -9,7 +9,6 @@ from __future__ import annotations
 import _random
 import ctypes
 import random
-import sys
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
@@ -17,21 +16,13 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.exchange import exchange
-from taskgraph.loop.sandbox import seeds
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
 from taskgraph.loop.state.kind import Kind, Parts
-
-_LONGEST_SEED = 1 << 32
-"""A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
-
-_NUMBA = ctypes.c_ubyte * 2520
-"""The memory of a generator of numba, `rnd_state_t`."""
+from taskgraph.program.pickled_names import THIRD_GENERATOR
 
 States = tuple[Any, Any, Any]
-"""The states of `random`, `np.random` and PyTorch. The last is None if PyTorch is not loaded.
-
-That of PyTorch includes the id of its next hook. A restarted function finds the hooks of its modules by their ids.
-"""
+"""The states of `random` and `np.random`, and a dictionary with those of other libraries."""
 
 
 class _Watched:
@@ -136,15 +127,16 @@ def _numpy() -> _Watched:
     return _watch_numpy(np.random.mtrand._rand._bit_generator)
 
 
-_seeded: States = (None, None, None)
+_seeded: States = (None, None, {})
 """The states that the script has given to the generators before the job. None: it has not seeded this one."""
 
 
 def of_process() -> dict[str, object]:
     """Return the generators of the process, of which each task has its own copy, by path."""
-    torch: Any = sys.modules.get("torch")
-    own = {"random._inst": random._inst, "np.random.mtrand._rand": np.random.mtrand._rand}
-    return own if torch is None else {**own, "torch.default_generator": torch.default_generator}
+    own: dict[str, object] = {"random._inst": random._inst, "np.random.mtrand._rand": np.random.mtrand._rand}
+    for one in libraries.generators.values():
+        own |= one.objects()
+    return own
 
 
 def is_of_process(value: object) -> bool:
@@ -154,87 +146,54 @@ def is_of_process(value: object) -> bool:
 
 def take() -> States:
     """Return the states of the process's generators."""
-    return _PYTHON.take(), _numpy().take(), _take_torch()
-
-
-def _take_torch() -> tuple[bytes, int] | None:
-    torch: Any = sys.modules.get("torch")
-    if torch is None:
-        return None
-    return torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+    return _PYTHON.take(), _numpy().take(), {name: one.take() for name, one in libraries.generators.items()}
 
 
 def restore(states: States) -> None:
     """Set the states of the process's generators."""
     _PYTHON.restore(states[0])
     _numpy().restore(states[1])
-    torch: Any = sys.modules.get("torch")
-    if torch is None:
-        return
-    state, hook = states[2] or (None, 0)
-    torch.utils.hooks.RemovableHandle.next_id = hook
-    if state is not None:
-        torch.set_rng_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+    others = states[2] if isinstance(states[2], dict) else {THIRD_GENERATOR: states[2]}
+    for name, one in libraries.generators.items():
+        one.restore(others.get(name))
 
 
 def seed_thread(states: States, task: int) -> None:
-    """Seed the generators of this thread, given the states that its task starts with.
-
-    Functions compiled by numba draw from generators that each thread has for itself, and that no script can seed.
-    """
-    numba: Any = sys.modules.get("numba._helperlib")
-    if numba is not None:
-        words = states[0][1][:8]
-        both = np.random.SeedSequence(words, spawn_key=(task,)).generate_state(16).tobytes()
-        numba.rnd_seed(numba.rnd_get_np_state_ptr(), both[:32])
-        numba.rnd_seed(numba.rnd_get_py_state_ptr(), both[32:])
+    """Seed the generators that each thread has for itself, given the states that its task starts with."""
+    for seed in libraries.seed_thread:
+        seed(np.random.SeedSequence(states[0][1][:8], spawn_key=(task,)).generate_state(16).tobytes())
 
 
 def of_thread() -> dict[str, ctypes.Array[Any]]:
     """Return the memory of the generators of this thread (`seed_thread`), by name."""
-    numba: Any = sys.modules.get("numba._helperlib")
-    if numba is None:
-        return {}
-    pointers = {"np.random": numba.rnd_get_np_state_ptr(), "random": numba.rnd_get_py_state_ptr()}
-    return {f"{name} of numba": _NUMBA.from_address(pointer) for name, pointer in pointers.items()}
+    return {name: memory for find in libraries.of_thread for name, memory in find().items()}
 
 
-def begin_job() -> States:
+def begin_job(is_seeded: bool) -> States:
     """Remember how the script has seeded the generators. Return their states.
+
+    `is_seeded` tells whether it has seeded `random`, whose state does not show that.
 
     Call this before the job. Later the generators have the states of tasks, and libraries draw from them.
     """
     global _seeded
     states = take()
-    seeds.stop_watching()
-    torch: Any = sys.modules.get("torch")
     _seeded = (
-        states[0] if seeds.is_seeded() else None,
+        states[0] if is_seeded else None,
         None if np.random.mtrand._rand._bit_generator.seed_seq is not None else states[1],
-        None if torch is None or torch.initial_seed() >= _LONGEST_SEED else states[2],
+        {name: states[2][name] for name, one in libraries.generators.items() if one.is_seeded()},
     )
     return states
-
-
-def end_job(states: States) -> None:
-    """Give the generators back to the script, with the states that `begin_job` has returned."""
-    restore(states)
-    seeds.watch()
 
 
 def first(seed: int, task: int) -> States:
     """Return the states that a task starts with: those of the script, or some that follow from the job's seed."""
     words = np.random.SeedSequence(seed, spawn_key=(task,)).generate_state(4)
-    python, numpy, pytorch = _seeded
-    torch: Any = sys.modules.get("torch")
-    if pytorch is None and torch is not None:
-        generator = torch.Generator()
-        generator.manual_seed(int(words[3]))
-        pytorch = generator.get_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+    python, numpy, others = _seeded
     return (
         random.Random(int(words[0])).getstate() if python is None else python,
         np.random.RandomState(words[1:3]).get_state() if numpy is None else numpy,
-        pytorch,
+        {name: others.get(name) or one.seeded(int(words[3])) for name, one in libraries.generators.items()},
     )
 
 
@@ -255,17 +214,19 @@ class _PythonGenerator(Kind):
         set_attributes(value, attributes_of(value), content[1])
 
 
-class _WithState(Kind):
-    """A generator with `get_state` and `set_state`: a `RandomState` of NumPy, or one of PyTorch."""
+class StatefulGenerator(Kind):
+    """A generator with `get_state` and `set_state`, such as a `RandomState` of NumPy."""
 
     levels = 2
     has_attributes = False
     has_hidden_state = True
 
     def content(self, value: Any) -> Any:
+        """Return the state."""
         return value.get_state()
 
     def fill(self, value: Any, content: Any) -> None:
+        """Set the state."""
         value.set_state(content)
 
 
@@ -301,7 +262,7 @@ class _SeedSequence(Kind):
 
 PYTHON_GENERATOR, STATEFUL_GENERATOR, GENERATOR, SEED_SEQUENCE = (
     _PythonGenerator(),
-    _WithState(),
+    StatefulGenerator(),
     _Generator(),
     _SeedSequence(),
 )

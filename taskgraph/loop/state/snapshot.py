@@ -28,7 +28,8 @@ from taskgraph.loop.process.outside import Outside
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.process_wide import own_outputs
 from taskgraph.loop.sandbox.executors import wait_for_calls
-from taskgraph.loop.state import figures, random_state
+from taskgraph.loop.state import holdings, random_state
+from taskgraph.loop.state.adapter import adapter_of, libraries, load_adapters
 from taskgraph.loop.state.by_name import named_in_texts, not_kept
 from taskgraph.loop.state.cached_results import (
     OWN_CACHE,
@@ -41,24 +42,22 @@ from taskgraph.loop.state.cached_results import (
 from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.entries import Entry, Slot, assign, delete, entries_of
 from taskgraph.loop.state.form import form_of
-from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import BASE, HASHED, LOCK, OBJECT
+from taskgraph.loop.state.kind import Hooks, Kind
+from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, kind_of
 from taskgraph.loop.state.listing import listing
 from taskgraph.loop.state.locks import is_held
-from taskgraph.loop.state.packed import Packed, is_large
+from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import (
-    ArrayContent,
     CannotCopy,
     StatePickler,
     StateUnpickler,
     kept_alive,
     may_fail_to_load,
 )
+from taskgraph.loop.state.register import look_at_names
 from taskgraph.loop.state.table import with_table
-from taskgraph.loop.state.tensor_hooks import FirstHooks, is_handle, set_hooks
-from taskgraph.loop.state.tensors import TENSOR
 from taskgraph.loop.state.views import base_of, own_memory
-from taskgraph.loop.state.walk import INSTEAD, Unkeepable, reach
+from taskgraph.loop.state.walk import INSTEAD, Refused, Unkeepable, reach
 
 CONSTANT = 1 << 20
 """A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""
@@ -139,6 +138,8 @@ class LoopState:
         private: PrivateValues,
         outer: LoopState | None = None,
     ) -> None:
+        load_adapters()
+        look_at_names()
         self._frames = list(_up_to(frame, top.__code__))
         self._task = task
         self._private = private
@@ -154,13 +155,15 @@ class LoopState:
         modules: list[types.ModuleType] = []
         roots = variables | random_state.of_thread() | _made_outside(private) | _made_outputs(private, type(task))
         for path, value, kind in reach(roots, (type(task),), modules=modules):
-            if not (figures.is_whole(value) and value in private):  # a figure of the script is restored part by part
+            if not (
+                adapter_of(type(value)).is_whole and value in private
+            ):  # a figure of the script is restored part by part
                 self._found[path] = value, kind
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
-        self._memory = [one for one, kind in self._found.values() if kind is TENSOR or type(one) is np.ndarray]
+        self._memory = [one for one, kind in self._found.values() if kind.is_tensor or type(one) is np.ndarray]
         self._paths = {id(value): path for path, (value, _) in self._found.items()}
-        tensors = {path: value for path, (value, kind) in self._found.items() if kind is TENSOR}
-        self._hooks = FirstHooks(private.tensors | tensors)
+        tensors = {path: one for path, one in self._found.items() if one[1].is_tensor}
+        self._hooks = _FirstHooks(private.tensors | tensors)
         inside = [value for value, _ in self._found.values()]
         self.outside = Outside(top, self._frames, (type(task),), inside, modules, private)
         self.outside.begin()
@@ -170,8 +173,8 @@ class LoopState:
         constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
         self._first: dict[str, int] = {
             path: checksum(value)
-            for path, (value, _) in self._found.items()
-            if _may_stay(value) and (constant is None or id(value) in constant)
+            for path, (value, kind) in self._found.items()
+            if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
         }
 
     @property
@@ -197,7 +200,7 @@ class LoopState:
             alive = live_after(frame.f_code, at)
             alive |= named_in_texts(frame, alive)
             found.update({name + of: values[name] for name in sorted(alive) if name in values})
-        return found | figures.state()
+        return found | holdings.variables()
 
     def separate(self, name: str) -> None:
         """Let arrays that a variable leads to own their memory, if they are the only views of it.
@@ -250,17 +253,14 @@ class LoopState:
 
     def prints(self) -> Prints:
         """Return a checksum of each object that the variables lead to, by path."""
-        variables = self._variables()
-        variables.pop(figures.NAME, None)
-        return fingerprint(variables, (type(self._task),))
+        return fingerprint(_of_program(self._variables()), (type(self._task),))
 
     def checksums(self) -> dict[str, tuple[int, int]]:
         """Return two checksums of each variable: of all that it leads to, and of its form (`form_of`).
 
         Variables outside of the function count if the task has changed them.
         """
-        variables, leave_out = self._variables() | _made_outside(self._private), (type(self._task),)
-        variables.pop(figures.NAME, None)  # it is no variable of the program
+        variables, leave_out = _of_program(self._variables()) | _made_outside(self._private), (type(self._task),)
         return {
             name: (checksum(fingerprint({"": value}, leave_out)), form_of(value, leave_out))
             for name, value in variables.items()
@@ -351,7 +351,7 @@ class LoopState:
     def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
         """Return the variables of the function, and those outside of it that lead to what the task has changed."""
         changed = [path for path, _ in outside] + list(_made_outside(self._private))
-        found = {name: value for name, value in variables.items() if name != figures.NAME}
+        found = _of_program(variables)
         for path, (names, name) in self.outside.variables.items():
             within = (f"{path}.", f"{path}[")
             if name and name in names and any(one == path or one.startswith(within) for one in changed):
@@ -367,11 +367,9 @@ class LoopState:
             if found := one.names(self._private.differing):
                 names.append((one.path, found))
             else:
-                content = _content(one.path, one.value, one.kind)
+                content = _content(one.path, one.value, one.kind, may_borrow=is_alone)
                 if one.kind is OWN_CACHE:  # what cannot be pickled is computed again
                     content = [part for part in content if self._can_be_kept(part[-1])]
-                if isinstance(one.value, np.ndarray) and not is_alone and type(content[0]) is ArrayContent:
-                    content = ArrayContent(one.value.copy(order="K")), content[1]
                 contents.append((one.path, (one.new_class, content)))
         return contents, names
 
@@ -411,7 +409,7 @@ class LoopState:
 
     def _look_at_weak(self, state: object) -> None:
         """Raise `Unkeepable` if an object lives that would end after a restart. No name here may keep it alive."""
-        new = [one for one in self._weak if id(one()) not in self._paths and not figures.is_whole(one())]
+        new = [one for one in self._weak if id(one()) not in self._paths and not adapter_of(type(one())).is_whole]
         kept = kept_alive(state, self._paths, self._task, self._is_deep) if new else set()
         ended = [type(one()).__name__ for one in new if id(one()) not in kept]
         if ended:
@@ -425,7 +423,7 @@ class LoopState:
         """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
         for path, (value, kind) in self._found.items():
             if kind is LOCK and is_held(value):
-                raise Unkeepable(path, "a lock that is held before a step: release it within the step")
+                raise Refused(path, "a lock that is held before a step: release it within the step")
 
     def _is_same(self, path: str, value: Any) -> bool:
         """Return whether an array need not be stored. Once it has changed, it is stored for good."""
@@ -487,9 +485,10 @@ class LoopState:
                 self._dump(content)
             except Exception as own:
                 value = variables.get(path, self._found.get(path, (None,))[0])
+                if isinstance(own, CannotCopy):
+                    return Unkeepable(path, f"an object that cannot be kept: {own}")
                 instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
-                why = own if isinstance(own, CannotCopy) else f"{str(own).rstrip('.')}. {instead}"
-                return Unkeepable(path, f"an object that cannot be kept: {why}")
+                return Refused(path, f"an object that cannot be kept: {str(own).rstrip('.')}. {instead}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
     def restore(self, state: Packed, needs_all: bool) -> None:
@@ -511,7 +510,8 @@ class LoopState:
             raise Unkeepable(
                 changed[0],
                 "different after the restart: the code before the loop must do the same each time. If it does, a "
-                "library has not restored all of its object: keep plain values, and make the object in each step",
+                "library has not restored all of its object: keep plain values and make the object in each step, or "
+                "say how to keep it by tg.register",
             )
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> Saved:
@@ -532,9 +532,9 @@ class LoopState:
         settings.restore(saved.settings)
         self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
         for tensor, tables in saved.hooks:
-            set_hooks(tensor, tables)
+            (kind_of(tensor) or Kind()).set_hooks(tensor, tables)
         restore_results(self.outside.cached | self._inner_cached, saved.results)
-        figures.restore(saved.variables.get(figures.NAME, {}))
+        holdings.restore(saved.variables)
         for of, frame in self._named_frames():
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
             own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
@@ -543,9 +543,9 @@ class LoopState:
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
-        for path, content in sorted(contents, key=lambda one: self._found[one[0]][1] in HASHED):
+        for path, content in sorted(contents, key=lambda one: self._found[one[0]][1].order):
             value, kind = self._found[path]
-            if not is_handle(value):
+            if not adapter_of(type(value)).is_constant:
                 kind.fill(value, content)
             self._first.pop(path, None)
         for iterator, index in iterators:
@@ -587,7 +587,7 @@ def _made_outside(private: PrivateValues) -> dict[str, object]:
     for one in private.to_save():
         if names := one.names():
             found.update((one.path + name, value) for name, value in names[0].items())
-        elif not figures.is_whole(one.value):
+        elif not adapter_of(type(one.value)).is_whole:
             new = (part for part in one.kind.parts(one.value) if not (part[1] in private or private.is_shared(part[1])))
             found.update((one.path + label, part) for label, part in new)
     return found
@@ -600,11 +600,39 @@ def _may_stay(value: Any) -> bool:
     return value.nbytes >= CONSTANT or not value.flags.writeable
 
 
-def _content(path: str, value: Any, kind: Kind) -> Any:
-    """Return the state of an object, without a copy if it is a large array."""
-    if isinstance(value, np.ndarray) and value.flags.writeable and is_large(value):
-        return ArrayContent(value), {}
+def _content(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> Any:
+    """Return the state of an object. It need not be a copy if the object stays as it is until that is stored."""
     try:
-        return kind.content(value)
+        return kind.borrow(value) if may_borrow else kind.content(value)
     except Exception as error:
-        raise Unkeepable(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
+        if kind.is_given:
+            raise Unkeepable(path, f"an object that cannot be kept: {error}") from error
+        raise Refused(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
+
+
+def _of_program(variables: Mapping[str, object]) -> dict[str, object]:
+    """Return variables without those that stand for what libraries hold."""
+    return {name: value for name, value in variables.items() if name not in libraries.holdings}
+
+
+class _FirstHooks:
+    """The hooks that tensors have when a loop begins, given the tensors and their kinds by path.
+
+    A restarted function registers these again, so a snapshot refers to them by path.
+    """
+
+    def __init__(self, tensors: Mapping[str, tuple[Any, Kind]]) -> None:
+        self._first = [(path, tensor, kind, kind.hooks(tensor)) for path, (tensor, kind) in tensors.items()]
+
+    def objects(self) -> Iterator[tuple[str, object]]:
+        """Yield the hooks and their tables, each with its path."""
+        for path, _, _, tables in self._first:
+            for name, table, hooks in tables:
+                yield f"{path}.{name}", table
+                yield from ((f"{path}.{name}[#{at}]", hook) for at, (_, hook) in enumerate(hooks))
+
+    def changed(self) -> dict[str, tuple[Any, list[Hooks]]]:
+        """Return the tensors whose hooks the loop has changed, with their hooks, by path."""
+        return {
+            path: (tensor, now) for path, tensor, kind, first in self._first if (now := kind.hooks(tensor)) != first
+        }

@@ -17,11 +17,11 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_values import Node, label_of
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches
 from taskgraph.loop.state.entries import is_ours
-from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.kind import Memory
-from taskgraph.loop.state.kinds import OBJECT, REDUCED, kind_of, named_state
+from taskgraph.loop.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
 from taskgraph.loop.state.packed import LARGE, Large, Packed
 
 MOST_NODES = 20_000
@@ -32,6 +32,7 @@ _MANY = 64
 _ENDS = 64
 """So many bytes at each end of an array tell quickly whether it may be a copy of another one."""
 _PICKLED = "it is stored only as a pickle"
+_SCRATCH = "it is scratch"
 _UNCHANGED = "it is not stored, because the program makes it again"
 
 
@@ -86,7 +87,7 @@ class _Table:
             return value
         if cls is complex:
             return {"complex": [value.real, value.imag]}
-        if cls in ProxyTypes or is_ours(value) or is_whole(value) or len(path) > 400:
+        if cls in ProxyTypes or is_ours(value) or adapter_of(cls).is_whole or len(path) > 400:
             return _absent(value)
         if isinstance(value, np.generic) and not value.dtype.hasobject:
             return self._array(Memory(np.asarray(value), "scalar"))
@@ -106,7 +107,10 @@ class _Table:
         kind = kind_of(value)
         if kind is not None and (memory := kind.memory(value)) is not None:
             return self._array(memory)
-        if (named := named_state(value)) is not None:
+        if kind is SCRATCH:
+            return {"absent": _SCRATCH, "type": type(value).__name__}
+        named_state = adapter_of(type(value)).named_state
+        if named_state is not None and (named := named_state(value)) is not None:
             return self._named(path, value, named)
         if isinstance(value, dict):
             return self._dict(path, value)

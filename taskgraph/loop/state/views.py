@@ -11,8 +11,8 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
-Reduced = tuple[Any, ...]
-"""What ``__reduce__`` returns: a function and its arguments."""
+from taskgraph.loop.state.adapter import adapter_of
+from taskgraph.loop.state.kind import Reduced
 
 BETWEEN: type = type(as_strided(np.zeros(1)).base)
 """The type of what NumPy puts between a view made by `as_strided` and the array that it is a view of."""
@@ -86,8 +86,8 @@ def reduce_view(array: NDArray[Any], known: Any) -> Reduced | None:
     base = base_of(array)
     if base is None:
         return None
-    is_of_torch = type(base.base).__module__ == "torch"
-    is_whole = base.flags.owndata or isinstance(base.base, _MEMORY) or memory_of(base) is not None or is_of_torch
+    is_of_tensor = adapter_of(type(base.base)).arrays is not None
+    is_whole = base.flags.owndata or isinstance(base.base, _MEMORY) or memory_of(base) is not None or is_of_tensor
     if not (is_whole or id(base) in known):
         return None
     return _view, (base, offset_of(array), array.shape, array.strides, array.dtype)

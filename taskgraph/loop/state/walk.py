@@ -22,7 +22,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms, integers_above
-from taskgraph.loop.sandbox.kept_files import original_of
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.loop.state.attributes import (
     ATOMS,
     attributes_of,
@@ -30,12 +30,11 @@ from taskgraph.loop.state.attributes import (
     is_found_by_name,
     named,
 )
-from taskgraph.loop.state.figures import is_whole
 from taskgraph.loop.state.files import is_closed_file, is_for_reading, is_standard_stream
 from taskgraph.loop.state.generators import why_not
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, TUPLE, is_filled_once, kind_of, may_be_address
-from taskgraph.loop.state.origin import is_class_of_function, is_of_library, runs_program
+from taskgraph.loop.state.origin import ORIGINALS, is_class_of_function, is_of_library, runs_program
 from taskgraph.loop.state.views import address_of, base_of
 
 LONGEST_PATH = 400
@@ -46,6 +45,9 @@ INSTEAD = (
     "functools.cache, but no variable may hold it from step to step"
 )
 """What to write instead of an object that cannot be kept."""
+
+TEACH = "Or say how to keep it by tg.register, or by tg.scratch that the result does not depend on what it contains"
+"""Ends each refusal of an object."""
 
 
 class Unkeepable(Exception):
@@ -60,6 +62,13 @@ class Unkeepable(Exception):
     def __init__(self, path: str, why: str) -> None:
         super().__init__(f"{path} is {why}")
         self.path = path
+
+
+class Refused(Unkeepable):
+    """An object cannot be kept unless the program says how."""
+
+    def __init__(self, path: str, why: str) -> None:
+        super().__init__(path, f"{why}. {TEACH}")
 
 
 class SharedByTasks(Unkeepable):
@@ -111,7 +120,7 @@ class Walk:
                     self._numbers[value] = path
                 continue
             if type(value) is types.FunctionType:
-                value = original_of(value)
+                value = ORIGINALS.get(value, value)
             if id(value) in self._seen or self._is_left_out(path, value):
                 continue
             kind = self._kind_at(path, value)
@@ -126,11 +135,14 @@ class Walk:
 
     def _is_left_out(self, path: str, value: object) -> bool:
         """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
+        if id(value) in SCRATCH_OBJECTS:
+            return False
         if type(value) is np.ndarray and value.base is not None:
             _refuse_foreign_view(path, value)
         if type(value) in self._ordinary:
             return False
-        self._refuse(path, value)
+        if not adapter_of(type(value)).is_given:
+            self._refuse(path, value)
         if isinstance(value, (*ATOMS, *self._leave_out)) and not _has_own_state(value):
             if self._modules is not None and isinstance(value, types.ModuleType):
                 self._modules.append(value)
@@ -146,7 +158,7 @@ class Walk:
         try:
             return kind_of(value)
         except Exception as error:  # of its own `__reduce_ex__`
-            raise Unkeepable(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
+            raise Refused(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
 
     def _refuse(self, path: str, value: object) -> None:
         """Raise `Unkeepable` if an object of this type cannot be kept."""
@@ -159,10 +171,12 @@ class Walk:
 
     def _parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
         """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
-        return [] if is_whole(value) else self._all_parts_of(value, kind)
+        return [] if adapter_of(type(value)).is_whole else self._all_parts_of(value, kind)
 
     def _all_parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
         """Return these also for a part of a figure."""
+        if kind.is_given:
+            return []
         if is_of_library(value):  # such as a decorator: what matters is the function of the program behind it
             functions = [
                 (label, getattr(part, "cell_contents", part))
@@ -204,7 +218,7 @@ def _refuse_foreign_view(path: str, array: Any) -> None:
     base = base_of(array)
     owner = type((array if base is None else base).base)
     if owner.__module__ != "builtins" and array.flags.writeable and is_filled_once(owner):
-        raise Unkeepable(path, f"a view of the memory of a {owner.__name__}: get it within each step, or copy it")
+        raise Refused(path, f"a view of the memory of a {owner.__name__}: get it within each step, or copy it")
 
 
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
@@ -229,20 +243,6 @@ _PLAIN = frozenset({int, float, str, bytes, bool, type(None), *weakref.ProxyType
 """The most frequent types of `ATOMS`, and proxies, which seem to be of the type of their target."""
 
 
-_OPEN_HDF5 = "an open HDF5 file, or a part of one: open the file within each step"
-_REFUSED = {
-    "h5py._hl.files": _OPEN_HDF5,
-    "h5py._hl.group": _OPEN_HDF5,
-    "h5py._hl.dataset": _OPEN_HDF5,
-    "multiprocessing.shared_memory": "shared memory, which a restart would not find again: use an array of NumPy, or "
-    "make it within each step",
-    "torch.utils.data.dataloader._MultiProcessingDataLoaderIter": "an iterator with the worker processes of a "
-    "DataLoader, which a restart would not find again: leave out persistent_workers=True, and get all its batches in "
-    "one step, or use num_workers=0",
-}
-"""Classes that cannot be kept, or their modules, and why."""
-
-
 _LOOKED_AT = np.void, queue.Queue, io.IOBase, types.CoroutineType, types.AsyncGeneratorType, types.GeneratorType, type
 """Types of which some objects are refused or left out, and others are not."""
 
@@ -252,22 +252,22 @@ def refuse(path: str, value: object) -> None:
     if isinstance(value, np.void) and isinstance(value.base, np.ndarray):
         raise Unkeepable(path, "a row of a structured array: keep its index, or a part such as array[3:4]")
     if isinstance(value, queue.Queue) and any(map(runs_program, threading.enumerate())):
-        raise Unkeepable(
+        raise Refused(
             path,
             "a queue, and a thread that may use it is running, which would begin again after a failure: use a "
             "concurrent.futures.Executor, whose results are kept",
         )
     is_file = isinstance(value, io.IOBase) and not isinstance(value, io.StringIO | io.BytesIO)
-    module = type(value).__module__
-    if why := _REFUSED.get(module) or _REFUSED.get(f"{module}.{type(value).__name__}"):
-        raise Unkeepable(path, why)
-    if module == "lightgbm.basic" and "train_set" in attributes_of(value):
-        raise Unkeepable(
-            path, "a booster, whose copies cannot be trained on: use lightgbm.train(..., init_model=booster)"
+    if (refuse_own := adapter_of(type(value)).refuse) and (why := refuse_own(value)):
+        raise Refused(path, why)
+    if type(value).__module__ == "multiprocessing.shared_memory":
+        raise Refused(
+            path,
+            "shared memory, which a restart would not find again: use an array of NumPy, or make it within each step",
         )
     if is_file and not (is_standard_stream(value) or is_closed_file(value)):
-        raise Unkeepable(path, "an open file: use comm.open to write in several steps, or open it within each step")
+        raise Refused(path, "an open file: use comm.open to write in several steps, or open it within each step")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
-        raise Unkeepable(path, "a coroutine, which cannot be copied: wait for its result within the step")
+        raise Refused(path, "a coroutine, which cannot be copied: wait for its result within the step")
     if isinstance(value, types.GeneratorType) and (why := why_not(value)):
-        raise Unkeepable(path, f"a generator, which cannot be copied because {why}: use a list, or an index")
+        raise Refused(path, f"a generator, which cannot be copied because {why}: use a list, or an index")

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import attributes_of, builtin_type, defines
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import (
@@ -31,7 +32,6 @@ from taskgraph.loop.state.kinds import (
     reduced,
 )
 from taskgraph.loop.state.origin import is_of_program
-from taskgraph.loop.state.tables import is_of_pandas
 
 _KINDS: dict[type, Kind] = {object: OBJECT, dict: DICT, list: SEQUENCE, set: SET}
 _COPYING = (
@@ -52,7 +52,13 @@ def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, .
     has_to = _kept_whole.get(cls)
     if has_to is None:
         has_to = _kept_whole[cls] = _has_to_be_whole(value)
-    if not has_to or any(_cannot_be_copied(one) for one in attributes_of(value).values() if not is_known(one)):
+    return reduce_by_attributes(value, is_known) if has_to else None
+
+
+def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda _: False) -> tuple[Any, ...] | None:
+    """Do the same for any class. None: an attribute cannot be copied."""
+    cls = type(value)
+    if any(_cannot_be_copied(one) for one in attributes_of(value).values() if not is_known(one)):
         return None
     return _bare, (cls,), _KINDS[builtin_type(cls)].content(value), None, None, fill_whole
 
@@ -62,14 +68,14 @@ _kept_whole: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
 
 def _has_to_be_whole(value: object) -> bool:
     cls = type(value)
-    if consists_of_lists(value) or "param_groups" in attributes_of(value):
-        return True  # an optimizer of PyTorch leaves its hooks out of pickles
+    if consists_of_lists(value):
+        return True
     if hasattr(cls, "__getattr__") and _is_copied_by_default(cls):
         return True  # pickle would call it for slots without a value, and that may change the object
     if _needs_arguments(cls):
         return True
     is_ordinary = is_of_program(cls.__module__) and builtin_type(cls) in _KINDS
-    if not is_ordinary or issubclass(cls, enum.Enum) or is_of_pandas(cls):
+    if not is_ordinary or issubclass(cls, enum.Enum) or adapter_of(cls).digest:
         return False
     return (builtin_type(cls) is not object or defines(cls, _METHODS)) and not _is_variable(value)
 

@@ -1,4 +1,4 @@
-"""Read and assign the options that libraries keep in compiled code, such as that of `torch.set_num_threads`."""
+"""Read and assign the options that libraries keep in compiled code, such as that of `locale.setlocale`."""
 
 from __future__ import annotations
 
@@ -8,30 +8,23 @@ from functools import partial
 from typing import Any
 
 from taskgraph.loop.process.libraries.variable import Option
+from taskgraph.loop.state.adapter import Accessors, libraries, option
 
 
-def _pair(getter: str) -> Callable[[Any, Any], Option]:
-    return lambda module, setter: Option(getattr(module, getter), setter)
-
-
-def _keywords(getter: str) -> Callable[[Any, Any], Option]:
-    return lambda module, setter: Option(getattr(module, getter), lambda options: setter(**options))
-
-
-def _locale(locale: Any, setter: Any) -> Option:
+def _locale(locale: Any, setter: Any) -> Accessors:
     call = partial(setter, locale.LC_ALL)
-    return Option(call, call)
+    return call, call
 
 
-def _umask(os: Any, setter: Any) -> Option:
+def _umask(os: Any, setter: Any) -> Accessors:
     def read() -> object:
         setter(mask := setter(0o077))
         return mask
 
-    return Option(read, setter)
+    return read, setter
 
 
-def _dialects(csv: Any, register: Any) -> Option:
+def _dialects(csv: Any, register: Any) -> Accessors:
     def read() -> object:
         dialects = {name: csv.get_dialect(name) for name in csv.list_dialects()}
         return {name: {key: getattr(one, key) for key in dir(one) if key[0] != "_"} for name, one in dialects.items()}
@@ -42,53 +35,34 @@ def _dialects(csv: Any, register: Any) -> Option:
         for name, one in dialects.items():
             register(name, **one)
 
-    return Option(read, assign)
+    return read, assign
 
 
-def _determinism(torch: Any, setter: Any) -> Option:
-    return Option(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode)
-
-
-def _thread_pools(threadpoolctl: Any, setter: Any) -> Option:
-    pools = {one.filepath: one for one in threadpoolctl.ThreadpoolController().lib_controllers}
-    return Option(
-        lambda: {path: one.num_threads for path, one in pools.items()},
-        lambda numbers: [pools[path].set_num_threads(numbers[path]) for path in pools.keys() & numbers.keys()],
-    )
-
-
-OPTIONS: dict[str, Callable[[Any, Any], Option]] = {
-    "csv.field_size_limit": _pair("field_size_limit"),
+OPTIONS: dict[str, Callable[[Any, Any], Accessors]] = {
+    "csv.field_size_limit": option("field_size_limit"),
     "csv.register_dialect": _dialects,
     "locale.setlocale": _locale,
     "os.umask": _umask,
-    "socket.setdefaulttimeout": _pair("getdefaulttimeout"),
-    "sys.set_int_max_str_digits": _pair("get_int_max_str_digits"),
-    "sys.setrecursionlimit": _pair("getrecursionlimit"),
-    "numba.set_num_threads": _pair("get_num_threads"),
-    "numpy.setbufsize": _pair("getbufsize"),
-    "scipy.special.seterr": _keywords("geterr"),
-    "sklearn.set_config": _keywords("get_config"),
-    "threadpoolctl.threadpool_limits": _thread_pools,
-    "torch.autograd.set_detect_anomaly": lambda _, setter: Option(sys.modules["torch"].is_anomaly_enabled, setter),
-    "torch.set_deterministic_debug_mode": _determinism,
-    "torch.set_float32_matmul_precision": _pair("get_float32_matmul_precision"),
-    "torch.set_flush_denormal": lambda _, setter: Option(lambda: not sys.float_info.min / 2, setter),
-    "torch.set_grad_enabled": _pair("is_grad_enabled"),
-    "torch.set_num_threads": _pair("get_num_threads"),
-    "torch.use_deterministic_algorithms": _determinism,
+    "socket.setdefaulttimeout": option("getdefaulttimeout"),
+    "sys.set_int_max_str_digits": option("get_int_max_str_digits"),
+    "sys.setrecursionlimit": option("getrecursionlimit"),
+    "numpy.setbufsize": option("getbufsize"),
 }
-"""By the function that assigns an option: what makes the `Option`, given the module and this function."""
+"""By the function that assigns an option: what returns its accessors, given the module and this function."""
 
 
 def known_setters() -> dict[int, tuple[str, Callable[[], Option]]]:
     """Return the name of each such function that has been imported, and what makes its option, by its id."""
     found: dict[int, tuple[str, Callable[[], Option]]] = {}
-    for path, make in OPTIONS.items():
+    for path, make in (OPTIONS | libraries.options).items():
         name, _, function = path.rpartition(".")
         if setter := getattr(sys.modules.get(name), "__dict__", {}).get(function):
-            found[id(setter)] = path, partial(make, sys.modules[name], setter)
+            found[id(setter)] = path, partial(_option, make, sys.modules[name], setter)
     return found
+
+
+def _option(make: Callable[[Any, Any], Accessors], module: object, setter: object) -> Option:
+    return Option(*make(module, setter))
 
 
 def guessed(owner: object, name: str) -> Option | None:
@@ -96,7 +70,7 @@ def guessed(owner: object, name: str) -> Option | None:
     if not name.lstrip("_").startswith("set"):
         return None
     try:
-        option = Option(getattr(owner, name.replace("set", "get", 1)), getattr(owner, name))
+        found = Option(getattr(owner, name.replace("set", "get", 1)), getattr(owner, name))
     except Exception:  # there is none, or it needs arguments
         return None
-    return option if isinstance(option.first, int | float | str) else None
+    return found if isinstance(found.first, int | float | str) else None

@@ -26,6 +26,7 @@ import numpy as np
 from taskgraph.loop.cpython.use import Use, use_of
 from taskgraph.loop.process.libraries.options import guessed, known_setters
 from taskgraph.loop.process.libraries.variable import MISSING, AnyAttributes, Attribute, Option
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, dict_of, slots_of
 from taskgraph.loop.state.kinds import is_data
 from taskgraph.loop.state.origin import is_of_program
@@ -34,26 +35,26 @@ MOST_FUNCTIONS = 300
 """So many functions of each library are read, first those that are nearest to the program."""
 
 _OF_PROCESS = frozenset({
-    "taskgraph", "mpi4py", "numpy", "pandas", "matplotlib", "mpl_toolkits", "numba", "llvmlite", "sklearn", "joblib",
-    "threadpoolctl", "h5py", "cffi", "tqdm", "rich", "pytest", "_pytest", "hypothesis", "cloudpickle", "psutil",
-    "fsspec", "asyncio", "atexit", "concurrent", "importlib", "logging", "multiprocessing", "os", "random",
-    "threading", "warnings",
+    "taskgraph", "mpi4py", "numpy", "pytest", "_pytest", "hypothesis", "cloudpickle", "psutil", "fsspec", "asyncio",
+    "atexit", "concurrent", "importlib", "logging", "multiprocessing", "os", "random", "threading", "warnings",
 })  # fmt: skip
 """Libraries whose functions are not read. Other modules keep their options, and the rest belongs to the process."""
 
-_WITH_SETTERS = frozenset({*sys.stdlib_module_names, "scipy", "torch"}) - _OF_PROCESS
-_SETTER = re.compile("set(?!_default_(dtype|device|tensor)|_rng)|register_module|add_type")
+_SETTERS = dict.fromkeys(sys.stdlib_module_names - _OF_PROCESS, re.compile("set|add_type"))
 """Of these libraries only functions with such names are read, and what they call in their own module."""
 
 NO_STATE = re.compile(
     r"cach|memo(?!ry)|warn|(^|_)r?lock$|^_?pid$|^__\w+__$|^_abc_|^_assumptions|^_m?hash$|^_lowerings$", re.IGNORECASE
 )
-"""Names under which libraries keep what does not matter to a result."""
+"""A guess at the names under which libraries keep what does not matter to a result.
+
+If it is wrong, tasks share the variable and a failure does not restore it, as with all that the search misses.
+"""
 
 _KEPT_ELSEWHERE = frozenset({
     "builtins.print", "os.environ", "sys.stdin", "sys.stdout", "sys.stderr", "sys.modules", "sys.meta_path",
     "sys.path_hooks", "sys.path_importer_cache", "warnings.filters", "warnings.showwarning", "tempfile.tempdir",
-    "logging.root", "logging.Logger.manager", "torch.ops", "torch.classes",
+    "logging.root", "logging.Logger.manager",
 })  # fmt: skip
 
 _SEEDS = re.compile("seed|set_random", re.IGNORECASE)
@@ -152,16 +153,6 @@ class Search:
                 self._visit(name, sys.modules.get(name), _Reader(use, None))
         return self._finish()
 
-    @property
-    def packages(self) -> set[str]:
-        """The libraries that the program calls, without those that belong to the process."""
-        return set(filter(_is_read_whole, self._read))
-
-    def has_found(self, owner: object, name: str) -> bool:
-        """Return whether the search has found an attribute."""
-        is_any = ("any", id(owner)) in self._seen and name[:1] != "_"
-        return is_any or (id(owner), name) in self._attributes or (id(owner), name) in self._seen
-
     def _finish(self) -> list[Found]:
         while self._todo:
             self._read_function(*self._todo.popleft())
@@ -214,7 +205,7 @@ class Search:
         """Look at an object that some code uses."""
         cls = type(value)
         is_namespace = issubclass(cls, types.ModuleType | type)
-        if (issubclass(cls, ATOMS) and not is_namespace) or path in _KEPT_ELSEWHERE:
+        if (issubclass(cls, ATOMS) and not is_namespace) or _is_kept_elsewhere(path):
             return
         if not self._is_new((id(value), reader), value):
             return
@@ -223,7 +214,7 @@ class Search:
             self._add_option(f"the option of {name}", make, None)
         elif issubclass(cls, _CHANGED_BY_USE):
             self._add(path, value, reader)
-        elif issubclass(cls, _CONTAINERS) or (package_of(cls.__module__) in ("numpy", "torch") and is_data(value)):
+        elif issubclass(cls, _CONTAINERS) or _is_array(value):
             is_small = cls in (dict, list) and len(value) <= _FEW
             if reader.module is None or reader.use.changes_items or is_small:
                 self._add(path, value, reader)
@@ -253,7 +244,7 @@ class Search:
         """Look at those attributes of a module, a class or an object whose names some code uses."""
         is_module, is_class = issubclass(type(owner), types.ModuleType), issubclass(type(owner), type)
         package = package_of(path if is_module or is_class else type(owner).__module__)
-        is_closed = package in _OF_PROCESS or package in _WITH_SETTERS
+        is_closed = _is_closed(package)
         if package == "taskgraph" or (is_closed and (is_module or is_class) and not _is_within(reader, package)):
             for name in sorted(reader.use.names & vars(owner).keys()) if is_module else ():
                 if id(vars(owner)[name]) in self._setters:
@@ -294,7 +285,6 @@ class Search:
                 if not is_read and package_of(cls.__module__) not in ("builtins", "mpi4py"):
                     make = partial(Option, partial(getattr, owner, name), partial(setattr, owner, name))
                     self._add_option(f"{path}.{name}", make, reader.module)
-                    self._is_new((id(owner), name), owner)
             elif (may_be_new or exists) and _own_attributes(owner) is not None:
                 self._add_attribute(path, owner, name, reader)
         if use.assigns_by_text and reader.module is None and (is_module or is_class):
@@ -307,7 +297,7 @@ class Search:
             self._found.append(Found(f"{path}.", AnyAttributes(owner), reader.module))
 
     def _add_attribute(self, path: str, owner: object, name: str, reader: _Reader) -> None:
-        is_left_out = f"{path}.{name}" in _KEPT_ELSEWHERE or (reader.module and NO_STATE.search(name))
+        is_left_out = _is_kept_elsewhere(f"{path}.{name}") or (reader.module and NO_STATE.search(name))
         if (id(owner), name) not in self._attributes and not is_left_out:
             self._attributes[id(owner), name] = Attribute(owner, name)
             self._found.append(Found(f"{path}.{name}", self._attributes[id(owner), name], reader.module))
@@ -338,8 +328,21 @@ def package_of(module: object) -> str:
     return str(module).partition(".")[0]
 
 
+def _is_array(value: object) -> bool:
+    return package_of(type(value).__module__) in ("numpy", *libraries.setters) and is_data(value)
+
+
+def _is_closed(package: str) -> bool:
+    """Return whether the search reads no functions of a package, or only its setters."""
+    return any(package in some for some in (_OF_PROCESS, _SETTERS, libraries.of_process, libraries.setters))
+
+
+def _is_kept_elsewhere(path: str) -> bool:
+    return path in _KEPT_ELSEWHERE or path in libraries.kept_elsewhere
+
+
 def _is_read_whole(module: str) -> bool:
-    return not (package_of(module) in _OF_PROCESS or package_of(module) in _WITH_SETTERS or is_of_program(module))
+    return not (_is_closed(package_of(module)) or is_of_program(module))
 
 
 def _is_compiled(value: object) -> bool:
@@ -355,9 +358,10 @@ def _is_within(reader: _Reader, package: str) -> bool:
 def _is_read(function: types.FunctionType, caller: _Reader) -> bool:
     """Return whether the search goes on in a function. That of a decorator counts as the one that it wraps."""
     module = function.__module__
-    if package_of(module) not in _WITH_SETTERS:
+    setters = _SETTERS.get(package_of(module)) or libraries.setters.get(package_of(module))
+    if setters is None:
         return _is_read_whole(module)
-    is_setter = caller.module is None and _SETTER.match(function.__name__)
+    is_setter = caller.module is None and setters.match(function.__name__)
     return caller.module == module or bool(is_setter)
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
@@ -19,6 +18,9 @@ from taskgraph.loop.process.libraries.compiled import own_files, pointed_at, sym
 from taskgraph.loop.process.libraries.runtimes import generators_of
 from taskgraph.loop.process.libraries.variable import KINDS, warn_of_shared
 from taskgraph.loop.process.private import MOST_COPIED, PrivateValues
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.walk import Unkeepable
 
@@ -63,19 +65,15 @@ class StaticValues:
         self.loaded: list[str] = []
         self._private = private
         self._files: set[str] = set()
-        self._loaders: dict[tuple[type, str], Any] = {}
         self._handles: set[int | None] = set()
         self._guarded: list[tuple[NDArray[np.uint8], NDArray[np.uint8]]] = []
         self.add_loaded()
         self.loaded.clear()
 
     def begin(self) -> None:
-        """Begin to notice what `ctypes` loads, and cffi if it has been imported."""
-        cffi: Any = sys.modules.get("cffi")
-        for cls, name in [(ctypes.CDLL, "__init__"), (getattr(cffi, "FFI", None), "dlopen")]:
-            if cls is not None and (cls, name) not in self._loaders:
-                self._loaders[cls, name] = getattr(cls, name)
-                setattr(cls, name, self._noticing(getattr(cls, name)))
+        """Begin to notice what `ctypes` loads, and the other libraries that have been imported."""
+        for row in ("ctypes.CDLL.__init__", *libraries.loaders):
+            patches.wrap(When.JOB, row, self._noticing)
 
     def _noticing(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def load(loader: object, *arguments: Any, **keywords: Any) -> Any:
@@ -89,8 +87,6 @@ class StaticValues:
 
     def end(self) -> None:
         """Give the process back to the script."""
-        for (cls, name), function in self._loaders.items():
-            setattr(cls, name, function)
         for guard, variable in self._guarded:
             if pointed_at(variable):  # each task has registered the destructor, and it would free the memory as often
                 guard[:] = variable[:] = 0

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import importlib
 import io
-import logging
 import os
 import re
 import threading
@@ -27,7 +26,6 @@ import numpy as np
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.loop.process.libraries.search import Found, Search
 from taskgraph.loop.process.libraries.statics import StaticValues
-from taskgraph.loop.process.libraries.unkept import Unkept
 from taskgraph.loop.process.libraries.variable import KINDS, Attribute, warn_of_shared
 from taskgraph.loop.process.private import PrivateValues, Start
 from taskgraph.loop.process.walks import reach_data
@@ -36,8 +34,6 @@ from taskgraph.loop.state.constants import note_constants
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS
 from taskgraph.loop.state.origin import is_of_program
-
-log = logging.getLogger(__name__)
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
 """The names of flags by which a library sets up its process once."""
@@ -52,7 +48,6 @@ class LibraryValues:
         self._search = Search(private)
         self._homes: dict[str, str] = {}  # the module of each path, unless the program itself assigns it
         self._examined: set[str] = set()
-        self._unkept: Unkept | None = None
         self._statics = StaticValues(private)  # before the program, because pointers differ between the processes
         note_constants()
         private.begin_program()
@@ -91,19 +86,9 @@ class LibraryValues:
         """Begin to notice the shared objects that the program loads."""
         self._statics.begin()
 
-    def watch(self) -> None:
-        """Note what the libraries of the program contain, unless that was done. Call this after the first step."""
-        self._unkept = self._unkept or Unkept(self._search.packages, self._private, self._search.has_found)
-
-    def end(self, *, is_disturbed: bool) -> None:
-        """Give the process back to the script, given whether tasks have shared it or were restarted."""
+    def end(self) -> None:
+        """Give the process back to the script."""
         self._statics.end()
-        if is_disturbed and self._unkept and (changed := list(self._unkept.changed())):
-            log.warning(
-                "steps have changed these variables within libraries: %s. Tasks have shared them, and no restart has "
-                "restored them. That does no harm if they are caches. Otherwise the result may be wrong",
-                ", ".join(changed[:5]) + (f" and {len(changed) - 5} more" if changed[5:] else ""),
-            )
 
     def _add(self, variables: Iterable[Found]) -> None:
         added: list[tuple[str, object, Kind]] = []

@@ -1,28 +1,28 @@
-"""Copy tables of pandas."""
+"""pandas: tables, readers of tables in chunks, and options."""
 
 from __future__ import annotations
 
-import sys
 import warnings
 from contextlib import suppress
-from typing import Any, NamedTuple
+from importlib import import_module
+from typing import Any
 
 import numpy as np
 import xxhash
 
-from taskgraph.loop.state.kind import Kind
+from taskgraph.errors import UsageError
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries
+from taskgraph.loop.state.kind import Checked, Kind, Reduced
+from taskgraph.loop.state.kinds import OPAQUE
+
+pandas: Any = import_module("pandas")
+
+_ROWS = 1 << 14
+"""So many rows are skipped at a time, if a reader has no size of its own."""
 
 
-def is_of_pandas(cls: type) -> bool:
-    """Return whether objects of a class are data frames, or columns or indices of one."""
-    pandas: Any = sys.modules.get("pandas")
-    return hasattr(pandas, "DataFrame") and issubclass(cls, pandas.DataFrame | pandas.Series | pandas.Index)
-
-
-def columns_of(value: Any) -> dict[str, object] | None:
-    """Return the columns of a data frame, or the values of a series, and its index. None: it is something else."""
-    if not is_of_pandas(type(value)) or not hasattr(value, "loc"):
-        return None
+def columns_of(value: Any) -> dict[str, object]:
+    """Return the columns of a data frame, or the values of a series, and its index."""
     columns = {"index": value.index} | (dict(value.items()) if value.ndim == 2 else {"values": value})
     arrays = {str(name): one.to_numpy() for name, one in columns.items()}
     return {name: one.tolist() if one.dtype.hasobject else one for name, one in arrays.items()}
@@ -54,10 +54,8 @@ def _have_same_bytes(one: Any, other: Any) -> bool:
     return first.shape == second.shape and bool(np.array_equal(first, second))
 
 
-def reduce_table(value: Any) -> tuple[Any, ...] | None:
+def reduce_table(value: Any, is_state: bool) -> Reduced | None:
     """Return how to make a table again with attributes that the program has given it. None: it has none."""
-    if not is_of_pandas(type(value)) or not hasattr(value, "loc"):
-        return None
     own = {name: one for name, one in vars(value).items() if name[0] != "_" and name not in value._metadata}
     return (_bare, (type(value),), (value.__getstate__(), own), None, None, _fill) if own else None
 
@@ -77,17 +75,10 @@ def checksum_of_table(table: Any) -> int:
     found = xxhash.xxh3_64()
     with warnings.catch_warnings(action="ignore"), suppress(Exception):
         found.update(repr(getattr(table, "attrs", None)).encode())
-        rows = sys.modules["pandas"].util.hash_pandas_object(table)
+        rows = pandas.util.hash_pandas_object(table)
         found.update(repr(getattr(table, "columns", None)).encode())
         found.update(rows.to_numpy().tobytes() if hasattr(rows, "to_numpy") else rows.tobytes())
     return found.intdigest()
-
-
-class Table(NamedTuple):
-    """A data frame, or a column or index of one."""
-
-    checksum: int
-    copy: Any
 
 
 class _Table(Kind):
@@ -96,10 +87,42 @@ class _Table(Kind):
     levels = 1
 
     def content(self, value: Any) -> Any:
-        return Table(checksum_of_table(value), copy_of_table(value))
+        return Checked(checksum_of_table(value), copy_of_table(value))
+
+    def has(self, value: Any, content: Any) -> bool:
+        return have_same_data(value, content.copy)
 
     def fill(self, value: Any, content: Any) -> None:
         value.__setstate__(copy_of_table(content.copy).__getstate__())
 
 
-TABLE = _Table()
+def skip_rows(reader: Any, rows: int) -> None:
+    """Let a new reader of pandas go on after this many rows. It cannot seek, so it reads them again."""
+    while reader._currow < rows:
+        try:
+            reader.get_chunk(min(reader.chunksize or _ROWS, rows - reader._currow))
+        except StopIteration:
+            raise UsageError("a table that the loop reads in chunks has fewer rows than before") from None
+
+
+class _TableToRead(Kind):
+    """What ``pandas.read_csv`` returns if it reads in chunks."""
+
+    def content(self, value: Any) -> Any:
+        return value._currow
+
+    def fill(self, value: Any, content: Any) -> None:
+        skip_rows(value, content)
+
+
+_INDEX = Adapter(outside=OPAQUE, digest=checksum_of_table, size=lambda table: int(np.sum(table.memory_usage())))
+_TABLE = _INDEX._replace(outside=_Table(), reduce=reduce_table, named_state=columns_of)
+
+adapt("pandas.DataFrame", _TABLE)
+adapt("pandas.Series", _TABLE)
+adapt("pandas.Index", _INDEX)
+adapt("pandas.io.parsers.readers.TextFileReader", Adapter(_TableToRead()))
+
+libraries.settings["pandas._config.config"] = lambda config: ("the options of pandas", config._global_config)
+libraries.in_place.add("pandas")
+libraries.of_process.add("pandas")

@@ -1,21 +1,38 @@
-"""Copy tensors of PyTorch with their gradients, and refuse to go back through the steps before a boundary.
+"""PyTorch: tensors with their gradients and hooks, modules, optimizers, loaders, random numbers and options.
 
-Tensors and arrays of NumPy that share their memory still do so afterwards.
+Tensors and arrays of NumPy that share their memory still do so afterwards. ``backward()`` never reaches a tensor that
+an earlier step has computed, so only the hooks of leaves count.
 """
 
 from __future__ import annotations
 
 import ctypes
+import re
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
+from functools import partial
+from importlib import import_module
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.kind import Kind, Memory, Parts
+from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, libraries, option
+from taskgraph.loop.state.digest import checksum
+from taskgraph.loop.state.kind import Hooks, Kind, Memory, Parts, Reduced
+from taskgraph.loop.state.random_state import StatefulGenerator
 from taskgraph.loop.state.views import address_of, base_of
+from taskgraph.loop.state.whole import reduce_by_attributes
+
+torch: Any = import_module("torch")
+
+_TABLES = "_backward_hooks", "_post_accumulate_grad_hooks"
+"""The attributes of a tensor that `register_hook` and `register_post_accumulate_grad_hook` fill."""
+
+_LONGEST_SEED = 1 << 32
+"""A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
 
 
 def reduce_tensor(tensor: Any) -> tuple[Any, ...] | None:
@@ -68,14 +85,6 @@ def _raise(gradient: object) -> None:
     )
 
 
-def reduce_loader(value: Any) -> tuple[Any, ...] | None:
-    """Return how to make an iterator over a `DataLoader` again, which PyTorch refuses. None: it is something else."""
-    cls = type(value)
-    if cls.__name__ != "_SingleProcessDataLoaderIter" or cls.__module__ != "torch.utils.data.dataloader":
-        return None
-    return cls.__new__, (cls,), vars(value)
-
-
 def arrays_of(tensor: Any) -> list[NDArray[Any]]:
     """Return copies of the numbers in a tensor. A sparse one has some for the places of its elements too."""
     if is_without_data(tensor):
@@ -97,17 +106,12 @@ def _numbers(tensor: Any) -> NDArray[Any]:
     try:
         found: NDArray[Any] = tensor.numpy()
     except TypeError:
-        found = tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy()
+        found = tensor.reshape(-1).view(torch.uint8).numpy()
     return found
 
 
-def state_dict_of(value: Any) -> dict[str, object] | None:
-    """Return what ``load_state_dict`` of a module or an optimizer takes. None: it is something else."""
-    torch: Any = sys.modules.get("torch")
-    if torch is not None and isinstance(value, torch.optim.Optimizer):
-        return dict(torch.optim.Optimizer.state_dict(value))
-    if torch is None or not isinstance(value, torch.nn.Module):
-        return None
+def _state_of_module(value: Any) -> dict[str, object]:
+    """Return what ``load_state_dict`` takes."""
     found: dict[str, object] = {}
     for prefix, module in value.named_modules(remove_duplicate=False):  # `state_dict` would run the program's hooks
         buffers = {name: one for name, one in module._buffers.items() if name not in module._non_persistent_buffers_set}
@@ -116,19 +120,31 @@ def state_dict_of(value: Any) -> dict[str, object] | None:
     return found
 
 
-def keep_versions(tensors: Iterable[Any]) -> Callable[[], None]:
-    """Return a function that tells PyTorch that tensors are what they are now, when another task has changed them.
+def hooks_of(tensor: Any) -> list[Hooks]:
+    """Return the hooks that a tensor has now."""
+    tables = ((name, getattr(tensor, name, None)) for name in _TABLES if tensor.is_leaf)
+    return [Hooks(name, table, list(table.items())) for name, table in tables if table is not None]
 
-    Between the two halves of a step, ``backward()`` would otherwise refuse to use them.
-    """
-    torch: Any = sys.modules["torch"]
-    versions = [torch.autograd.grad_mode._unsafe_preserve_version_counter(one) for one in tensors]
 
-    def restore() -> None:
-        for one in versions:
-            one.__exit__(None, None, None)
+def set_hooks(tensor: Any, tables: Iterable[Hooks]) -> None:
+    """Give a tensor the hooks that `hooks_of` has returned, and no others."""
+    for one in hooks_of(tensor):
+        one.table.clear()
+    for name, table, hooks in tables:
+        table.clear()
+        table.update(hooks)
+        if getattr(tensor, name) is not table:
+            setattr(tensor, name, table)
 
-    return restore
+
+def with_hooks(made: tuple[Any, ...], tensor: Any) -> tuple[Any, ...]:
+    """Return how to make a tensor again with its gradient and its hooks, given how to make it."""
+    return *made[:2], (tensor.grad, hooks_of(tensor)), None, None, _complete
+
+
+def _complete(tensor: Any, state: tuple[Any, list[Hooks]]) -> None:
+    tensor.grad = state[0]
+    set_hooks(tensor, state[1])
 
 
 def set_gradient(tensor: Any, gradient: Any) -> None:
@@ -137,7 +153,7 @@ def set_gradient(tensor: Any, gradient: Any) -> None:
 
 
 class Storages:
-    """The memory of the tensors and arrays in a pickle. Without PyTorch it remembers nothing.
+    """The memory of the tensors and arrays in a pickle.
 
     Parameters
     ----------
@@ -146,10 +162,9 @@ class Storages:
     """
 
     def __init__(self, known: Iterable[Any] = ()) -> None:
-        self._torch: Any = sys.modules.get("torch")
         self._whole: dict[int, Any] = {}
         self._own: dict[int, Any] = {}
-        for one in known if self._torch else ():
+        for one in known:
             if isinstance(one, np.ndarray):
                 self._whole.setdefault(address_of(one), one)
             elif _is_plain(one):
@@ -157,34 +172,40 @@ class Storages:
 
     def is_shared(self, array: NDArray[Any]) -> bool:
         """Return whether an array shares the memory of a tensor. Remember the array if it does not."""
-        if not self._torch or not array.size or base_of(array) is not None:
+        if not array.size or base_of(array) is not None:
             return False
         if array.dtype.kind not in "biufc" or not array.flags.writeable or min(array.strides, default=0) < 0:
             return False  # it can be no tensor
-        if type(array.base) is self._torch.Tensor:
+        if type(array.base) is torch.Tensor:
             return True
         return self._whole.setdefault(address_of(array), array) is not array
 
-    def reduce(self, value: Any) -> tuple[Any, ...] | None:
+    def reduce(self, value: Any, is_state: bool) -> Reduced | None:
+        """Return how to make a tensor or an array again. A result or a message needs no hooks."""
+        if not isinstance(value, torch.Tensor):
+            return self._reduce(value)
+        if is_state and hooks_of(value):
+            return with_hooks(self._reduce(value) or value.__reduce_ex__(5), value)
+        return self._reduce(value) or reduce_tensor(value)
+
+    def _reduce(self, value: Any) -> Reduced | None:
         """Return how to make a tensor or an array again. None: its own way is right, or it is something else."""
-        if not self._torch:
-            return None
         if type(value) is np.ndarray and self.is_shared(value):
             base: Any = value.base
-            is_own = type(base) is self._torch.Tensor and base.shape == value.shape
-            return _array, (base if is_own else self._torch.from_numpy(value),)
-        if type(value) is not self._torch.Tensor or not _is_plain(value) or value.grad_fn is not None:
+            is_own = type(base) is torch.Tensor and base.shape == value.shape
+            return _array, (base if is_own else torch.from_numpy(value),)
+        if type(value) is not torch.Tensor or not _is_plain(value) or value.grad_fn is not None:
             return None
         if id(value) in self._own:
             data = np.empty(len(value), np.uint8)  # after `value.numpy()` the program could no longer resize the memory
-            self._torch.from_numpy(data).copy_(value)
+            torch.from_numpy(data).copy_(value)
             return _memory, (data,)
         storage = value.untyped_storage()
         if storage.nbytes() == 0:
             return None
         whole = self._whole.get(storage.data_ptr())
         if whole is None:
-            whole = self._torch.empty(0, dtype=self._torch.uint8).set_(storage)
+            whole = torch.empty(0, dtype=torch.uint8).set_(storage)
             self._whole[storage.data_ptr()] = self._own[id(whole)] = whole
         form = value.dtype, value.storage_offset(), tuple(value.shape), value.stride(), value.requires_grad
         made = _tensor, (whole, *form)
@@ -199,8 +220,6 @@ def _is_plain(tensor: Any) -> bool:
 
 
 def _memory(data: NDArray[Any]) -> Any:
-    import torch
-
     return torch.tensor(data)  # PyTorch could not resize the memory of NumPy
 
 
@@ -209,8 +228,6 @@ def _array(tensor: Any) -> Any:
 
 
 def _tensor(whole: Any, dtype: Any, offset: int, shape: Any, strides: Any, requires_grad: bool) -> Any:
-    import torch
-
     storage = (torch.from_numpy(whole) if isinstance(whole, np.ndarray) else whole).untyped_storage()
     return torch.empty(0, dtype=dtype).set_(storage, offset, shape, strides).requires_grad_(requires_grad)
 
@@ -220,6 +237,7 @@ class _Tensor(Kind):
 
     levels = 1
     has_attributes = False
+    is_tensor = True
 
     def parts(self, value: Any) -> Parts:
         return [(".grad", value.grad)] if value.is_leaf else ()
@@ -257,5 +275,110 @@ class _Tensor(Kind):
             value.requires_grad_(requires_grad)
             value.grad = gradient
 
+    def hooks(self, value: Any) -> list[Hooks]:
+        return hooks_of(value)
 
-TENSOR = _Tensor()
+    def set_hooks(self, value: Any, hooks: Iterable[Hooks]) -> None:
+        set_hooks(value, hooks)
+
+    def set_aside(self, value: Any) -> Callable[[], None]:
+        # When another task has changed the tensor between the halves of a step, `backward()` would refuse to use it.
+        has_version = not is_without_shape(value) and not value.is_inference()
+        version = torch.autograd.grad_mode._unsafe_preserve_version_counter(value) if has_version else nullcontext()
+        hooks = hooks_of(value)
+
+        def restore() -> None:
+            version.__exit__(None, None, None)
+            set_hooks(value, hooks)
+
+        return restore
+
+
+class _Generator(StatefulGenerator):
+    def hidden(self, value: Any) -> object:
+        return value.get_state().numpy()
+
+
+class _DefaultType(Kind):
+    """The type of new tensors, given the module."""
+
+    levels = 1
+
+    def content(self, value: Any) -> Any:
+        return [value.get_default_dtype()]
+
+    def fill(self, value: Any, content: Any) -> None:
+        value.set_default_dtype(*content)
+
+
+class _Random:
+    """The default generator, and the id of the next hook. A restarted function finds its hooks by their ids."""
+
+    def objects(self) -> dict[str, object]:
+        return {"torch.default_generator": torch.default_generator}
+
+    def take(self) -> Any:
+        return torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+
+    def restore(self, state: Any) -> None:
+        numbers, torch.utils.hooks.RemovableHandle.next_id = state or (None, 0)
+        if numbers is not None:
+            torch.set_rng_state(torch.frombuffer(bytearray(numbers), dtype=torch.uint8))
+
+    def is_seeded(self) -> bool:
+        return bool(torch.initial_seed() < _LONGEST_SEED)
+
+    def seeded(self, seed: int) -> Any:
+        state = torch.Generator().manual_seed(seed).get_state()
+        return state.numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+
+
+def _digest(tensor: Any) -> int:
+    return checksum([checksum(part) for part in arrays_of(tensor)])
+
+
+def _determinism(module: Any, setter: Any) -> Accessors:
+    return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
+
+
+_TENSOR = Adapter(_Tensor(), digest=_digest, size=lambda tensor: 0 if is_without_shape(tensor) else tensor.nbytes)
+_WITH_WORKERS = (
+    "an iterator with the worker processes of a DataLoader, which a restart would not find again: leave out "
+    "persistent_workers=True, and get all its batches in one step, or use num_workers=0"
+)
+
+adapt(lambda cls: cls is torch.Tensor, _TENSOR._replace(arrays=arrays_of))
+adapt("torch.Tensor", _TENSOR)
+adapt("torch.Generator", Adapter(_Generator()))
+adapt("torch.utils.hooks.RemovableHandle", Adapter(is_constant=True))  # a checkpoint may have a wrong table
+adapt("torch.nn.Module", Adapter(named_state=_state_of_module, by_attributes=True))
+adapt(
+    "torch.optim.Optimizer",
+    Adapter(
+        reduce=lambda optimizer, _: reduce_by_attributes(optimizer),  # its own pickle leaves out its hooks
+        named_state=lambda optimizer: dict(torch.optim.Optimizer.state_dict(optimizer)),
+        by_attributes=True,
+    ),
+)
+adapt(
+    "torch.utils.data.dataloader._SingleProcessDataLoaderIter",  # PyTorch refuses to pickle it
+    Adapter(reduce=lambda batches, _: (type(batches).__new__, (type(batches),), vars(batches))),
+)
+adapt("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", Adapter(refuse=lambda _: _WITH_WORKERS))
+
+libraries.generators["torch"] = _Random()
+libraries.shared_memory.append(Storages)
+libraries.for_new_thread.append(lambda: partial(torch.set_grad_enabled, torch.is_grad_enabled()))
+libraries.settings["torch"] = lambda module: ("the default type of torch", module, _DefaultType())
+libraries.in_place.add("torch")
+libraries.setters["torch"] = re.compile("set(?!_default_(dtype|device|tensor)|_rng)|register_module")
+libraries.kept_elsewhere |= {"torch.ops", "torch.classes"}
+libraries.options |= {
+    "torch.autograd.set_detect_anomaly": lambda _, setter: (torch.is_anomaly_enabled, setter),
+    "torch.set_deterministic_debug_mode": _determinism,
+    "torch.set_float32_matmul_precision": option("get_float32_matmul_precision"),
+    "torch.set_flush_denormal": lambda _, setter: (lambda: not sys.float_info.min / 2, setter),
+    "torch.set_grad_enabled": option("is_grad_enabled"),
+    "torch.set_num_threads": option("get_num_threads"),
+    "torch.use_deterministic_algorithms": _determinism,
+}

@@ -1,0 +1,48 @@
+"""h5py: an open file cannot be kept, and a restarted function does not empty the files that it has created."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from taskgraph.loop.sandbox import patches
+from taskgraph.loop.sandbox.kept_files import is_kept
+from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.sandbox.undone_files import look_at
+from taskgraph.loop.state.adapter import (
+    Adapter,
+    adapt,
+    libraries,
+)
+from taskgraph.loop.state.origin import imported
+
+_OPEN = "an open HDF5 file, or a part of one: open the file within each step"
+
+
+def _creating(create: Callable[..., Any]) -> Callable[..., Any]:
+    def creates(path: bytes, flags: int, **properties: Any) -> Any:
+        if is_kept(path):  # create one in memory instead
+            properties["fapl"].set_fapl_core(backing_store=False)
+            flags = imported("h5py.h5f.ACC_TRUNC")
+        return create(path, flags, **properties)
+
+    return creates
+
+
+def _opening(open_: Callable[..., Any]) -> Callable[..., Any]:
+    def opens(path: Any, flags: int | None = None, *arguments: Any, **keywords: Any) -> Any:
+        flags = imported("h5py.h5f.ACC_RDWR") if flags is None else flags
+        look_at(path, changes=flags != imported("h5py.h5f.ACC_RDONLY"))
+        return open_(path, flags, *arguments, **keywords)
+
+    return opens
+
+
+adapt(
+    lambda cls: cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset"),
+    Adapter(refuse=lambda _: _OPEN),
+)
+
+patches.add(When.RESTART, "h5py.h5f.create", _creating)
+patches.add(When.FAILURE, "h5py.h5f.open", _opening)
+libraries.of_process.add("h5py")

@@ -1,0 +1,20 @@
+"""Pint: an unpickled quantity belongs to the registry of the application, and not to its own."""
+
+from __future__ import annotations
+
+from taskgraph.loop.state.adapter import (
+    Adapter,
+    adapt,
+)
+from taskgraph.loop.state.pickling import CannotCopy, is_copied_as_another_class
+
+
+def _reduce(value: object, is_state: bool) -> None:
+    if is_copied_as_another_class(value):
+        raise CannotCopy(
+            f"its copies are of another class than this {type(value).__name__}. Make the registry at module level, "
+            "and give it to pint.set_application_registry"
+        )
+
+
+adapt(lambda cls: str(cls.__module__).partition(".")[0] == "pint", Adapter(reduce=_reduce))

@@ -1,0 +1,32 @@
+"""SymPy: the class of an expression would evaluate it, so ``2*(x + 1)`` would come back as ``2*x + 2``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from taskgraph.loop.state.adapter import (
+    Adapter,
+    adapt,
+)
+from taskgraph.loop.state.attributes import attributes_of
+from taskgraph.loop.state.kind import Reduced
+from taskgraph.loop.state.origin import imported
+
+_CACHES = "_mhash", "_assumptions"
+
+
+def _reduce(value: Any, is_state: bool) -> Reduced | None:
+    if not getattr(value, "_args", None):
+        return None
+    return _expression, (type(value), {name: one for name, one in attributes_of(value).items() if name not in _CACHES})
+
+
+def _expression(cls: Any, attributes: Mapping[str, object]) -> object:
+    expression = imported("sympy.Basic").__new__(cls)
+    for name, one in attributes.items():
+        object.__setattr__(expression, name, one)
+    return expression
+
+
+adapt("sympy.Basic", Adapter(reduce=_reduce))

@@ -1,0 +1,356 @@
+"""What the program and its libraries have taught taskgraph, and when the adapter of a library is loaded.
+
+Rule 1: what the program has registered comes first, then what other packages have, then what we have.
+Rule 2: an adapter is loaded when its library has been imported completely, and never imports another one.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import types
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import metadata
+from pkgutil import resolve_name
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from numpy.typing import NDArray
+
+from taskgraph.errors import UsageError
+from taskgraph.loop.state.kind import Kind, Reduced
+from taskgraph.loop.state.origin import imported, own_work
+
+T = TypeVar("T")
+
+ENTRY_POINTS = "taskgraph.adapters"
+"""The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
+
+
+class Adapter(NamedTuple):
+    """How the objects of a class take part in the state. Each field may be left out.
+
+    Attributes
+    ----------
+    kind, outside
+        How one is restored in place, and how if it lies outside of the function.
+    reduce
+        Returns how to make one again that the loop has made, or None if pickle knows that. Its second argument says
+        whether the object belongs to a state, and not to a result or a message.
+    refuse
+        Returns what an object is and what to write instead, if it cannot be kept.
+    named_state
+        Returns what readers of a checkpoint get in place of its attributes.
+    digest, size
+        For a tensor or a table: return a checksum of its data, and the number of its bytes.
+    arrays
+        For a tensor: returns copies of its numbers.
+    source
+        For a compiled function that keeps the first values of its global variables: returns the function of Python.
+    is_whole
+        Whether it is pickled with all that it refers to, and not compared after a restart.
+    by_attributes
+        Whether its attributes restore it in place, although its class has ``__setstate__``.
+    is_constant
+        Whether it never changes, so that one which the restarted function has made stays as it is.
+    is_given
+        Whether `taskgraph.register` has made the adapter. Nothing else looks into the object then, or refuses it.
+    """
+
+    kind: Kind | None = None
+    outside: Kind | None = None
+    reduce: Callable[[Any, bool], Reduced | None] | None = None
+    refuse: Callable[[Any], str | None] | None = None
+    named_state: Callable[[Any], Mapping[str, object] | None] | None = None
+    digest: Callable[[Any], int] | None = None
+    size: Callable[[Any], int] | None = None
+    arrays: Callable[[Any], list[NDArray[Any]]] | None = None
+    source: Callable[[Any], types.FunctionType | None] | None = None
+    is_whole: bool = False
+    by_attributes: bool = False
+    is_constant: bool = False
+    is_given: bool = False
+
+
+class Generators(Protocol):
+    """The global generator of random numbers of a library."""
+
+    def objects(self) -> dict[str, object]:
+        """Return the objects by which the program may refer to it, by path."""
+
+    def take(self) -> Any:
+        """Return the state."""
+
+    def restore(self, state: Any) -> None:
+        """Set the state. None: the task has not met the library yet."""
+
+    def is_seeded(self) -> bool:
+        """Return whether the script has seeded it."""
+
+    def seeded(self, seed: int) -> Any:
+        """Return the state that follows from a seed."""
+
+
+class Holding(Protocol):
+    """Objects that a library holds for the program, such as open figures. `label` names one of them."""
+
+    label: str
+
+    def take(self) -> Any:
+        """Return the container in which the library has them now."""
+
+    def switch_to(self, container: Any) -> None:
+        """Let the library use a container. None: a new one."""
+
+    def objects(self) -> dict[Any, object]:
+        """Return the objects, by their keys."""
+
+    def restore(self, objects: Mapping[Any, Any]) -> None:
+        """Let the library hold these objects."""
+
+
+class SharedMemory(Protocol):
+    """Lets the tensors of a library share their memory with each other and with arrays, within one pickle."""
+
+    def is_shared(self, array: NDArray[Any]) -> bool:
+        """Return whether an array shares the memory of a tensor."""
+
+    def reduce(self, value: Any, is_state: bool) -> Reduced | None:
+        """Return how to make a tensor or an array again. None: it is something else."""
+
+
+Accessors = tuple[Callable[[], object], Callable[[Any], object]]
+"""The functions that read and assign an option."""
+
+
+@dataclass
+class Libraries:
+    """What adapters say about their libraries as a whole.
+
+    Attributes
+    ----------
+    globals, on_global
+        What `taskgraph.register_global` was given, by path, and what a job wants to be called after each.
+    generators, holdings
+        By a name that checkpoints contain.
+    seed_thread, of_thread
+        Seed the generators that each thread has for itself, given 64 bytes, and return their memory by name.
+    for_new_thread
+        Return a function that gives another thread what the script has set for this one.
+    shared_memory
+        Make a `SharedMemory`, given the arrays and tensors that the restored function has too.
+    settings
+        By a module: returns the path and the object of its options, given the module. A kind may follow them.
+    options
+        By the name of a function that assigns an option: returns its accessors, given the module and the function.
+    of_process, setters, kept_elsewhere
+        For the search through libraries: packages whose functions it does not read, packages of which it reads only
+        functions with certain names, and variables that it skips.
+    in_place
+        Packages whose compiled classes have a ``__setstate__`` that also restores an old object.
+    bars
+        Patterns for modules that show how far the program is, and do no more than to pass on the steps.
+    pools
+        The beginnings of the names of threads that write files for the task that runs.
+    loaders
+        The methods that load shared objects.
+    """
+
+    globals: dict[str, Any] = field(default_factory=dict)
+    on_global: list[Callable[[], None]] = field(default_factory=list)
+    generators: dict[str, Generators] = field(default_factory=dict)
+    holdings: dict[str, Holding] = field(default_factory=dict)
+    seed_thread: list[Callable[[bytes], None]] = field(default_factory=list)
+    of_thread: list[Callable[[], dict[str, Any]]] = field(default_factory=list)
+    for_new_thread: list[Callable[[], Callable[[], object]]] = field(default_factory=list)
+    shared_memory: list[Callable[[Iterable[Any]], SharedMemory]] = field(default_factory=list)
+    settings: dict[str, Callable[[Any], tuple[Any, ...]]] = field(default_factory=dict)
+    options: dict[str, Callable[[Any, Any], Accessors]] = field(default_factory=dict)
+    of_process: set[str] = field(default_factory=set)
+    setters: dict[str, re.Pattern[str]] = field(default_factory=dict)
+    kept_elsewhere: set[str] = field(default_factory=set)
+    in_place: set[str] = field(default_factory=lambda: {"numpy", *sys.stdlib_module_names})
+    bars: list[str] = field(default_factory=list)
+    pools: list[str] = field(default_factory=lambda: ["asyncio"])
+    loaders: list[str] = field(default_factory=list)
+
+
+libraries = Libraries()
+
+
+def option(getter: str) -> Callable[[Any, Any], Accessors]:
+    """Return an entry for `Libraries.options`, given the name of the function that reads the option."""
+    return lambda module, setter: (getattr(module, getter), setter)
+
+
+def option_by_keywords(getter: str) -> Callable[[Any, Any], Accessors]:
+    """Do the same for a function that returns a dictionary, which the other one takes as keywords."""
+    return lambda module, setter: (getattr(module, getter), lambda options: setter(**options))
+
+
+# ---- classes ----
+
+
+class PerType(dict[int, T]):
+    """What a function has returned for classes, by their ids. It keeps no class alive, and forgets when we learn."""
+
+    def __init__(self, find: Callable[[Any], T]) -> None:
+        self._find = find
+        self._ends: dict[int, weakref.ref[type]] = {}
+        _caches.append(self)
+
+    def __call__(self, cls: type) -> T:
+        """Return the result for a class. Where time matters, ``cache.get(id(cls)) or cache(cls)`` spares this call."""
+        if id(cls) not in self:
+            self[id(cls)] = self._find(cls)
+            self._ends[id(cls)] = weakref.ref(cls, partial(_remove, (self, self._ends), id(cls)))
+        return self[id(cls)]
+
+
+def _remove(tables: Iterable[dict[int, Any]], key: int, ended: object) -> None:
+    for table in tables:
+        table.pop(key, None)
+
+
+_caches: list[PerType[Any]] = []
+_rules: list[tuple[str | Callable[[type], bool], Adapter]] = []
+_of_program: dict[type | str, Adapter] = {}
+_of_packages: dict[type | str, Adapter] = {}
+_NONE = Adapter()
+
+
+def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
+    """Add an adapter of ours, for a class and its subclasses or for all that a function accepts. The first counts."""
+    _rules.append((classes, adapter))
+    _forget()
+
+
+def give(cls: type | str, adapter: Adapter) -> None:
+    """Add an adapter that `taskgraph.register` has made."""
+    (_of_packages if _loading else _of_program)[cls] = adapter
+    _forget()
+
+
+def given(cls: type | str) -> Adapter | None:
+    """Return the adapter that was registered with just this class or name."""
+    return _of_program.get(cls) or _of_packages.get(cls)
+
+
+def given_names() -> list[str]:
+    """Return the names by which the program has registered classes."""
+    return [name for name in _of_program if isinstance(name, str)]
+
+
+def full_name(cls: type) -> str:
+    """Return the name by which a class can be registered."""
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _forget() -> None:
+    for cache in _caches:
+        cache.clear()
+
+
+def _is(cls: type, key: type | str) -> bool:
+    return key is cls or (isinstance(key, str) and (key == full_name(cls) or imported(key) is cls))
+
+
+def _adapter_of(cls: type) -> Adapter:
+    load_adapters()
+    for table in (_of_program, _of_packages):
+        for found in (adapter for base in cls.__mro__ for key, adapter in table.items() if _is(base, key)):
+            return found
+    for key, adapter in _rules:
+        if any(_is(base, key) for base in cls.__mro__) if isinstance(key, str) else key(cls):
+            return adapter
+    return _NONE
+
+
+adapter_of = PerType(_adapter_of)
+"""Returns the adapter of a class. Most have an empty one."""
+
+
+def within(package: str) -> Callable[[type], bool]:
+    """Return a function that accepts the classes of the modules within a package."""
+    return lambda cls: str(cls.__module__).startswith(f"{package}.")
+
+
+def is_of_bar(module: object) -> bool:
+    """Return whether a module is among `Libraries.bars`."""
+    return any(re.match(pattern, str(module)) for pattern in libraries.bars)
+
+
+# ---- single objects ----
+
+SCRATCH_OBJECTS: dict[int, object] = {}
+"""What `taskgraph.scratch` was given, by id: a weak reference, or else the object, so that no other gets its id."""
+
+
+def mark_as_scratch(value: object) -> None:
+    """Add an object to these. Those that nothing else refers to are forgotten."""
+    for key in [key for key in SCRATCH_OBJECTS if _references(SCRATCH_OBJECTS, key) <= _UNUSED]:
+        if not isinstance(SCRATCH_OBJECTS[key], weakref.ref):
+            del SCRATCH_OBJECTS[key]
+    try:
+        SCRATCH_OBJECTS[id(value)] = weakref.ref(value, partial(_remove, [SCRATCH_OBJECTS], id(value)))
+    except TypeError:
+        SCRATCH_OBJECTS[id(value)] = value
+
+
+def _references(table: Mapping[int, object], key: int) -> int:
+    return sys.getrefcount(table[key])
+
+
+_UNUSED = _references({0: []}, 0)
+
+# ---- loading ----
+
+_offers: list[tuple[str, str]] = []
+_loading: list[str] = []
+_num_modules = -1
+
+
+def offer(library: str, adapter: str) -> None:
+    """Name a module, or ``module:function``, that is imported or called once a library has been imported."""
+    _offers.append((library, adapter))
+
+
+def load_adapters() -> None:
+    """Load the adapters of the libraries that were imported since the last call.
+
+    Raises
+    ------
+    UsageError
+        An adapter has failed.
+    """
+    global _num_modules
+    if len(sys.modules) == _num_modules or _loading:
+        return
+    if _num_modules < 0:
+        with own_work():
+            _offers.extend((one.name, one.value) for one in metadata.entry_points(group=ENTRY_POINTS))
+    _num_modules = len(sys.modules)
+    for library, adapter in [one for one in _offers if sys.modules.get(one[0]) is not None]:
+        if getattr(getattr(sys.modules[library], "__spec__", None), "_initializing", False):
+            _num_modules = 0  # look again
+        else:
+            _offers.remove((library, adapter))
+            _load(library, adapter)
+
+
+def _load(library: str, adapter: str) -> None:
+    _loading.append(library)
+    try:
+        with own_work():
+            if callable(found := resolve_name(adapter if ":" in adapter else f"{adapter}:")):
+                found()
+    except Exception as error:
+        raise UsageError(
+            f"the adapter {adapter} for {library} has failed with {type(error).__name__}: {error}. Update or remove "
+            "the package that it belongs to"
+        ) from error
+    finally:
+        _loading.pop()
+        _forget()
