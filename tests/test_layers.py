@@ -130,6 +130,27 @@ def test_no_part_of_run_imports_a_higher_one():
     assert not upwards
 
 
+def test_no_part_of_loop_imports_a_higher_one():
+    parts = ("cpython", "state", "sandbox", "process")
+
+    def level(module: str) -> int:
+        return next(
+            (at for at, part in enumerate(parts) if f"{module}.".startswith(f"taskgraph.loop.{part}.")), len(parts)
+        )
+
+    upwards = {
+        module
+        for module, others in imports().items()
+        if any(other.startswith("taskgraph.loop.") and level(other) > level(module) for other in others)
+    }
+    assert upwards <= {"taskgraph.loop.state.snapshot"}  # it also saves what a task owns of its process
+
+
+def test_only_one_part_of_loop_reads_bytecode():
+    others = [path for path in (PACKAGE / "loop").rglob("*.py") if path.parent.name != "cpython"]
+    assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
+
+
 ADAPTERS = {path.stem for path in (PACKAGE / "loop" / "adapters").glob("[!_]*.py")}
 
 

@@ -17,6 +17,7 @@ cdef extern from "Python.h":
 
 cdef enum:
     DEPTH = 100             # of tuples within tuples
+    MANY = 8                # items of a container that are worth a look at all of them at once
     LONG = 4096             # longer bytes are stored apart from a pickle
 
 
@@ -101,7 +102,9 @@ def integers_above(container, long long least):
 class SkipsAtoms:
     """A base class for a pickler that replaces some objects: pickle asks for each number and text, too.
 
-    Its `stand_in` returns what stands for an object, or None. Of texts, only those with an id in `paths` are replaced.
+    An object with an id in `paths` is replaced by ``("at", path)``. The pickler's `stand_in` returns what stands for
+    another one, or None. It is asked about the ids in `watched`, the types in `replaced`, texts in `paths`, NaN, long
+    bytes, and containers of at least 8 items.
     """
 
     def persistent_id(self, value):
@@ -109,6 +112,16 @@ class SkipsAtoms:
         cdef object kind = type(value)
         if kind is int or kind is bool or value is None or (kind is float and value == value):
             return None
-        if kind is str and id(value) not in self.paths:
-            return None
-        return self.stand_in(value)
+        cdef object number = <size_t><void*>value
+        path = self.paths.get(number)
+        if kind is str:
+            return None if path is None else self.stand_in(value)
+        if number in self.watched:
+            return self.stand_in(value)
+        if path is not None:
+            return "at", path
+        if kind is list or kind is tuple or kind is dict:
+            return self.stand_in(value) if len(value) >= MANY else None
+        if kind is bytes:
+            return self.stand_in(value) if len(value) >= LONG else None
+        return self.stand_in(value) if kind is float or kind in self.replaced else None

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph._native.per_type import forget_all
 from taskgraph.loop.state import adapter
 
 STEPS = 5
@@ -29,7 +30,7 @@ def nothing_registered(monkeypatch):
     monkeypatch.setattr(adapter, "_of_program", {})
     monkeypatch.setattr(adapter.libraries, "globals", {})
     yield
-    adapter._forget()
+    forget_all()
 
 
 class Vector:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import collections
-import dis
-import itertools
 import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,15 +10,13 @@ from contextlib import suppress
 from typing import Any
 
 from taskgraph.loop.cpython.flow import code_within
+from taskgraph.loop.cpython.names import globals_assigned, globals_given_attributes
 from taskgraph.loop.state.attributes import ATOMS, class_data, is_found_by_name
 from taskgraph.loop.state.origin import is_at_module_level, is_of_library, is_of_program
-from taskgraph.program.bytecode import instructions_of
 
 Shared = dict[str, tuple[Mapping[str, Any], str]]
 """Objects at module level: for each path the attributes of the module or class, and the name of the object there."""
 
-
-_STORE, _STORE_ATTRIBUTE = dis.opmap["STORE_GLOBAL"], dis.opmap["STORE_ATTR"]
 
 _BY_TEXT = "getattr", "setattr", "vars", "__dict__"
 _IMPORTS = "import_module", "__import__", "modules"
@@ -120,22 +116,14 @@ class Globals:
 
     def changed(self) -> set[str]:
         """Return the names of the global variables that functions assign, or of which they assign an attribute."""
-        codes = [one for function in self.functions for one in (function, *code_within(function))]
-        found = self.assigned()
-        for code in (one for one in codes if _STORE_ATTRIBUTE in one.co_code[::2]):
-            pairs = itertools.pairwise(one for one in instructions_of(code) if one.opname != "EXTENDED_ARG")
-            found |= {
-                str(first.argval)
-                for first, second in pairs
-                if (first.opname, second.opname) == ("LOAD_GLOBAL", "STORE_ATTR")
-            }
-        return found
+        return self.assigned().union(*map(globals_given_attributes, self._codes()))
 
     def assigned(self) -> set[str]:
         """Return the names of the global variables that functions assign."""
-        inner = (code for function in self.functions for code in (function, *code_within(function)))
-        codes = (code for code in inner if _STORE in code.co_code[::2])  # to read all instructions is slow
-        return {one.argval for code in codes for one in instructions_of(code) if one.opname == "STORE_GLOBAL"}
+        return set().union(*map(globals_assigned, self._codes()))
+
+    def _codes(self) -> list[types.CodeType]:
+        return [code for function in self.functions for code in (function, *code_within(function))]
 
     def path(self, module: str | None) -> str:
         """Return what the paths of the objects of a module begin with."""

@@ -6,13 +6,11 @@ Python runs such a module once in each process. So its variable would keep what 
 
 from __future__ import annotations
 
-import dis
 import types
 from collections.abc import Iterator, Sequence
-from itertools import pairwise, takewhile
 from typing import Any, NamedTuple
 
-from taskgraph.program.bytecode import instructions_of
+from taskgraph.loop.cpython.names import read_by_module, targets_of_import
 
 MISSING: Any = object()
 
@@ -41,19 +39,12 @@ class ImportedName(NamedTuple):
 
 def imported_names(frame: types.FrameType, source: types.ModuleType, names: Sequence[str]) -> Iterator[ImportedName]:
     """Yield the variables that a statement ``from source import names`` is about to assign, given its frame."""
-    instructions = [one for one in instructions_of(frame.f_code) if one.opname != "EXTENDED_ARG"]
-    read = {one.argval for one in instructions if one.opname == "LOAD_NAME"}
+    read = read_by_module(frame.f_code)
     if "*" in names:
         public = vars(source).get("__all__") or [name for name in vars(source) if name[0] != "_"]
         targets = [(name, name) for name in public]
     else:
-        targets = _targets([one for one in instructions if one.offset > frame.f_lasti])
+        targets = targets_of_import(frame)
     for name, target in targets:
         if name in vars(source):
             yield ImportedName(source, name, frame.f_globals, target, vars(source)[name], target in read)
-
-
-def _targets(following: list[dis.Instruction]) -> list[tuple[str, str]]:
-    """Return the pairs of ``name as target``, which `__import__` is not told."""
-    own = takewhile(lambda one: one.opname in ("IMPORT_FROM", "STORE_NAME", "STORE_GLOBAL"), following)
-    return [(one.argval, then.argval) for one, then in pairwise(own) if one.opname == "IMPORT_FROM"]

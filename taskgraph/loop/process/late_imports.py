@@ -115,6 +115,8 @@ class LateImports:
                 if self.repeats_names and is_module and is_of_program(frame.f_globals.get("__name__")):
                     self._note_statement(frame, named(*arguments, **keywords), *arguments[3:4])
                 return found
+            if not (self._effects or keywords or any(arguments[3:5])) and arguments[0] in sys.modules:
+                return function(*arguments)  # as pickle does for each class
             names, number = named(*arguments, **keywords), len(sys.modules)
             self._of_thread.imports = True
             before = None

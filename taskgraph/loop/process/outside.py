@@ -4,27 +4,26 @@ from __future__ import annotations
 
 import builtins
 import math
-import pickle
 import sys
 import types
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 import numpy as np
 
+from taskgraph.loop.cpython.names import globals_read
 from taskgraph.loop.process.globals import Globals
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.process.purity import look_at_caches
-from taskgraph.loop.process.walks import reach_all, reach_outside
+from taskgraph.loop.process.walks import reach_all
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.cached_results import CachedObjects, cached_functions
 from taskgraph.loop.state.digest import Prints, differing, fingerprint
 from taskgraph.loop.state.files import STANDARD_STREAMS
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import AS_IT_IS, LOCK, OPAQUE, is_data, is_refused_by_pickle
+from taskgraph.loop.state.kinds import AS_IT_IS, LOCK, OPAQUE, can_be_pickled, is_data, is_refused_by_pickle
 from taskgraph.loop.state.origin import is_class_of_function
 from taskgraph.loop.state.random_state import of_process
-from taskgraph.loop.state.walk import TEACH, Refused, SharedByTasks
-from taskgraph.program.bytecode import instructions_of
+from taskgraph.loop.state.walk import TEACH, Refused, SharedByTasks, reach_outside
 
 
 class Outside:
@@ -107,7 +106,7 @@ class Outside:
             if self._private.is_shared(value)
         }
         for path, value in self._watched.items():
-            if hasattr(type(value), "__next__") and not _can_be_pickled(value):
+            if hasattr(type(value), "__next__") and not can_be_pickled(value):
                 raise Refused(path, "an iterator that cannot be copied: make it within each step, or use a list")
         self._first = self._prints()
 
@@ -130,7 +129,8 @@ class Outside:
 
     def look_for_changes(self) -> None:
         """Raise `SharedByTasks` if the loop has changed an object that must stay as it is."""
-        changed = differing(self._first, self._prints()) or self._caches.changed()
+        changed = differing(self._first, self._prints()) if self._watched else []
+        changed = changed or self._caches.changed()
         if changed and adapter_of(cls := type(self.objects.get(changed[0]))).source:
             raise SharedByTasks(
                 changed[0],
@@ -152,9 +152,8 @@ def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) ->
     for path, value in values.items():
         source = adapter_of(type(value)).source
         function = source and source(value)
-        for one in instructions_of(function.__code__) if function else ():
-            name = str(one.argval)
-            if one.opname == "LOAD_GLOBAL" and name in assigned:
+        for name, _ in globals_read(function.__code__) if function else ():
+            if name in assigned:
                 raise SharedByTasks(
                     path,
                     f"compiled by {_package(type(value))} with the value that {name} has then, for all tasks of this "
@@ -173,14 +172,6 @@ def _look_at_subclasses(classes: Mapping[str, type]) -> None:
                     f"a class whose __subclasses__() contains the {one.__name__} of each task of this process: define "
                     f"{one.__name__} at module level",
                 )
-
-
-def _can_be_pickled(value: object) -> bool:
-    try:
-        pickle.dumps(value)
-    except Exception:
-        return False
-    return True
 
 
 def _is_constant(value: object) -> bool:

@@ -56,8 +56,6 @@ class Start(NamedTuple):
 
     def is_same(self) -> bool:
         """Return whether the object still contains that. If in doubt, it does not."""
-        if self.kind.has(self.value, self.content):
-            return True
         return type(self.value) is self.cls and is_same(self.kind.content(self.value), self.content, self.kind.levels)
 
     @property
@@ -176,8 +174,12 @@ class PrivateValues:
     def changed(self, *, is_to_save: bool = False) -> list[Start]:
         """Return the objects that no longer contain what they did when the job began."""
         self.add_new()
-        found = [self._starts[at] for at in may_have_changed(self._seen)]
-        return self.of_tasks([one for one in found if type(one.value) in _PLAIN or not one.is_same()], is_to_save)
+        found = [
+            one
+            for one in map(self._starts.__getitem__, may_have_changed(self._seen))
+            if type(one.value) in _PLAIN or not (one.kind.has(one.value, one.content) or one.is_same())
+        ]
+        return found and self.of_tasks(found, is_to_save)
 
     def to_save(self) -> list[Start]:
         """Return those of `changed` that a restarted function would not change again, and the differing ones."""

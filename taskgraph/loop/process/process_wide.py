@@ -9,6 +9,7 @@ import builtins
 import fcntl
 import io
 import logging
+import operator
 import os
 import stat
 import sys
@@ -81,6 +82,9 @@ class _Disabled(Kind):
     def content(self, value: Any) -> Any:
         return [value.disable]
 
+    def has(self, value: Any, content: Any) -> bool:
+        return bool(value._disable == content[0])
+
     def fill(self, value: Any, content: Any) -> None:
         (value.disable,) = content
         value._clear_cache()
@@ -97,6 +101,9 @@ class _Replaced(Kind):
 
     def content(self, value: Any) -> Any:
         return [getattr(value, name) for name in self._names]
+
+    def has(self, value: Any, content: Any) -> bool:
+        return all(map(operator.is_, map(vars(value).get, self._names), content))
 
     def fill(self, value: Any, content: Any) -> None:
         for name, one in zip(self._names, content, strict=True):

@@ -12,17 +12,16 @@ import types
 from collections.abc import Container, Iterator, Mapping
 from functools import lru_cache
 from importlib.util import resolve_name
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import code_within
+from taskgraph.loop.cpython.names import globals_read
 from taskgraph.loop.process.private import PrivateValues
 from taskgraph.loop.sandbox.world import RANK_VARIABLES, is_of_processes
 from taskgraph.loop.state.origin import is_of_program
-from taskgraph.program.bytecode import instructions_of
 
 _DATA = int, float, str, bytes, tuple, list, dict, set, np.generic, np.ndarray
 """Other objects may well belong to the process, such as a GPU or a logger."""
@@ -67,12 +66,10 @@ def _is_own_module(value: object) -> bool:
 
 def _variables_read(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], str]]:
     """Yield what code reads at module level, as in ``RANK`` or ``parallel.RANK``: the module, and the name there."""
-    for one, after in pairwise(instructions_of(code)):
-        if one.opname == "LOAD_GLOBAL":
-            yield names, one.argval
-            value: Any = names.get(one.argval)
-            if _is_own_module(value) and after.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-                yield vars(value), after.argval
+    for name, attribute in globals_read(code):
+        yield names, name
+        if attribute is not None and _is_own_module(names.get(name)):
+            yield vars(names[name]), attribute
 
 
 class _Ranks:

@@ -15,15 +15,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from importlib import metadata
 from pkgutil import resolve_name
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
+from taskgraph._native.per_type import PerType, forget_all
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.origin import imported, own_work
-
-T = TypeVar("T")
 
 ENTRY_POINTS = "taskgraph.adapters"
 """The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
@@ -193,28 +192,6 @@ def option_by_keywords(getter: str) -> Callable[[Any, Any], Accessors]:
 # ---- classes ----
 
 
-class PerType(dict[int, T]):
-    """What a function has returned for classes, by their ids. It keeps no class alive, and forgets when we learn."""
-
-    def __init__(self, find: Callable[[Any], T]) -> None:
-        self._find = find
-        self._ends: dict[int, weakref.ref[type]] = {}
-        _caches.append(self)
-
-    def __call__(self, cls: type) -> T:
-        """Return the result for a class. Where time matters, ``cache.get(id(cls)) or cache(cls)`` spares this call."""
-        if id(cls) not in self:
-            self[id(cls)] = self._find(cls)
-            self._ends[id(cls)] = weakref.ref(cls, partial(_remove, (self, self._ends), id(cls)))
-        return self[id(cls)]
-
-
-def _remove(tables: Iterable[dict[int, Any]], key: int, ended: object) -> None:
-    for table in tables:
-        table.pop(key, None)
-
-
-_caches: list[PerType[Any]] = []
 _rules: list[tuple[str | Callable[[type], bool], Adapter]] = []
 _of_program: dict[type | str, Adapter] = {}
 _of_packages: dict[type | str, Adapter] = {}
@@ -224,13 +201,13 @@ _NONE = Adapter()
 def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
     """Add an adapter of ours, for a class and its subclasses or for all that a function accepts. The first counts."""
     _rules.append((classes, adapter))
-    _forget()
+    forget_all()
 
 
 def give(cls: type | str, adapter: Adapter) -> None:
     """Add an adapter that `taskgraph.register` has made."""
     (_of_packages if _loading else _of_program)[cls] = adapter
-    _forget()
+    forget_all()
 
 
 def given(cls: type | str) -> Adapter | None:
@@ -246,11 +223,6 @@ def given_names() -> list[str]:
 def full_name(cls: type) -> str:
     """Return the name by which a class can be registered."""
     return f"{cls.__module__}.{cls.__qualname__}"
-
-
-def _forget() -> None:
-    for cache in _caches:
-        cache.clear()
 
 
 def _is(cls: type, key: type | str) -> bool:
@@ -294,7 +266,7 @@ def mark_as_scratch(value: object) -> None:
         if not isinstance(SCRATCH_OBJECTS[key], weakref.ref):
             del SCRATCH_OBJECTS[key]
     try:
-        SCRATCH_OBJECTS[id(value)] = weakref.ref(value, partial(_remove, [SCRATCH_OBJECTS], id(value)))
+        SCRATCH_OBJECTS[id(value)] = weakref.ref(value, partial(SCRATCH_OBJECTS.pop, id(value)))
     except TypeError:
         SCRATCH_OBJECTS[id(value)] = value
 
@@ -353,4 +325,4 @@ def _load(library: str, adapter: str) -> None:
         ) from error
     finally:
         _loading.pop()
-        _forget()
+        forget_all()

@@ -6,13 +6,13 @@ import enum
 import functools
 import sys
 import types
-import weakref
 from collections.abc import Iterable, Mapping
 from operator import itemgetter
 from typing import Any
 
 import numpy as np
 
+from taskgraph._native.per_type import PerType
 from taskgraph.loop.state.kind import Parts
 from taskgraph.loop.state.origin import is_of_program
 
@@ -25,17 +25,16 @@ ATOMS = (
 
 def named(attributes: Mapping[str, object]) -> Parts:
     """Return attributes as parts."""
-    return ((f".{name}", value) for name, value in attributes.items())
+    return zip(map(".{}".format, attributes), attributes.values(), strict=True)
 
 
 def attributes_of(value: object) -> dict[str, object]:
     """Return the attributes of an object itself, including those in slots."""
-    found = dict(dict_of(value))
-    cls = type(value)
-    slots = _slots_of_types.get(cls)
-    if slots is None:
-        slots = _slots_of_types[cls] = slots_of(cls)
-    for name in slots:
+    try:
+        found = dict(object.__getattribute__(value, "__dict__"))  # as `dict_of`, without another call
+    except AttributeError:
+        found = {}
+    for name in slots_of(type(value)):
         try:
             found[name] = object.__getattribute__(value, name)
         except AttributeError:  # it was never assigned
@@ -52,9 +51,7 @@ def dict_of(value: object) -> dict[str, object]:
     return found
 
 
-_slots_of_types: weakref.WeakKeyDictionary[type, list[str]] = weakref.WeakKeyDictionary()
-
-
+@PerType
 def slots_of(cls: type) -> list[str]:
     """Return the names of the slots that objects of a type have."""
     found = []
@@ -70,8 +67,8 @@ def slots_of(cls: type) -> list[str]:
 
 def array_attributes(array: Any) -> dict[str, object]:
     """Return the attributes of an array, which only subclasses have."""
-    if isinstance(array, np.memmap):
-        return {}  # they belong to the file
+    if type(array) is np.ndarray or isinstance(array, np.memmap):
+        return {}  # those of the latter belong to the file
     if isinstance(array, np.ma.MaskedArray):
         return {name: getattr(array, name) for name in ("_mask", "_fill_value", "_hardmask")}
     return attributes_of(array)

@@ -23,8 +23,8 @@ import numpy as np
 from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import assigned_after
+from taskgraph.loop.cpython.names import constants_loaded
 from taskgraph.loop.state.kinds import is_refused_by_pickle
-from taskgraph.program.bytecode import instructions_of
 
 _LONGEST = 10_000
 """A longer text is no formula or query."""
@@ -51,8 +51,7 @@ def named_in_texts(frame: types.FrameType, alive: Collection[str]) -> set[str]:
 @lru_cache(256)
 def _named_in_constants(code: types.CodeType) -> frozenset[str]:
     """Return the variables of a function whose names are in its constants. Its docstring does not count."""
-    loaded = [one.argval for one in instructions_of(code) if one.opname == "LOAD_CONST"]
-    parts = [part for one in loaded for part in (one if isinstance(one, tuple) else (one,))]
+    parts = [part for one in constants_loaded(code) for part in (one if isinstance(one, tuple) else (one,))]
     words = frozenset[str]().union(*(_words(part) for part in parts if isinstance(part, str)))
     return words.intersection(code.co_varnames + code.co_cellvars + code.co_freevars)
 

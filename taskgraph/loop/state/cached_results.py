@@ -132,6 +132,8 @@ class CachedObjects:
 
     def changed(self) -> list[str]:
         """Return which results have changed since the last call."""
+        if not self._functions:
+            return []
         found: list[str] = []
         seen: dict[int, tuple[object, Prints]] = {}
         for path, result in self.results():

@@ -17,14 +17,13 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.atoms import checksum_of_atoms
-from taskgraph.loop.process.walks import reach_outside
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
 from taskgraph.loop.state.random_state import is_of_process
 from taskgraph.loop.state.views import offset_of
-from taskgraph.loop.state.walk import Walk
+from taskgraph.loop.state.walk import Rules, reach_outside, walk
 
 Prints = Mapping[str, int]
 """A checksum for each path."""
@@ -56,13 +55,13 @@ def fingerprint(
     """
     atoms = {path: value for path, value in roots.items() if type(value) not in ProxyTypes and isinstance(value, ATOMS)}
     found = {path: checksum(value) for path, value in atoms.items()}
-    walk = reach_outside(roots, leave_out, known=known) if shared else _WalkWithoutCaches(leave_out).over(roots)
-    for path, value, kind in walk:
+    objects = reach_outside(roots, leave_out, known=known) if shared else walk(roots, _WITHOUT_CACHES, leave_out)
+    for path, value, kind in objects:
         if kind is SCRATCH or path.endswith(BASE) or (not shared and adapter_of(type(value)).is_whole):
             continue
         if isinstance(value, np.ndarray) and not kind.is_given:
             content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
-            found[path] = content ^ offset_of(value)
+            found[path] = content if value.base is None else content ^ offset_of(value)
         elif arrays is not None or not kind.has_hidden_state:
             found[path] = _checksum_of(value, kind, shared)
         elif not is_of_process(value):
@@ -83,9 +82,7 @@ def checksum_of_content(value: Any, kind: Kind) -> int:
     return checksum(kind.content(value)) if kind is MEMORY else _checksum_of(value, kind, False)
 
 
-class _WalkWithoutCaches(Walk):
-    def _attributes_of(self, value: object) -> dict[str, object]:
-        return attributes_without_caches(value)
+_WITHOUT_CACHES = Rules(attributes_without_caches)
 
 
 def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:

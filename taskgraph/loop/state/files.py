@@ -15,6 +15,7 @@ import threading
 from functools import lru_cache
 from typing import Any
 
+from taskgraph._native.per_type import PerType
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.kind import Kind, Parts
 from taskgraph.loop.state.locks import may_run_program
@@ -37,9 +38,15 @@ STANDARD_STREAMS = {
 """The streams that each process begins with, by path."""
 
 
+STANDARD_IDS = frozenset(map(id, STANDARD_STREAMS.values()))
+
+is_file = PerType(lambda cls: issubclass(cls, io.IOBase))
+"""Returns whether the objects of a class are files, also in memory."""
+
+
 def is_standard_stream(value: object) -> bool:
     """Return whether an object is one of these streams."""
-    return any(value is one for one in STANDARD_STREAMS.values())
+    return id(value) in STANDARD_IDS
 
 
 def is_closed_file(value: object) -> bool:

@@ -24,7 +24,7 @@ import threading
 import types
 import warnings
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent import futures
 from contextvars import ContextVar
 from typing import Any, TypeGuard
@@ -32,9 +32,10 @@ from typing import Any, TypeGuard
 import numpy as np
 import xxhash
 
+from taskgraph._native.per_type import PerType
 from taskgraph._native.sets import fill_set, layout_of
 from taskgraph.loop.sandbox.databases import path_of
-from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, PerType, adapter_of, full_name, libraries
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, full_name, libraries
 from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
     ATOMS,
@@ -55,10 +56,11 @@ from taskgraph.loop.state.files import (
     FILE_TO_READ,
     MEMORY_FILE,
     READER,
+    STANDARD_IDS,
     WRITER,
     is_closed_file,
+    is_file,
     is_for_reading,
-    is_standard_stream,
 )
 from taskgraph.loop.state.generators import SUSPENDED
 from taskgraph.loop.state.iterators import ITERATOR
@@ -94,11 +96,11 @@ class _Array(Kind):
     levels = 2
 
     def parts(self, value: Any) -> Parts:
-        yield from named(array_attributes(value))
-        if base_of(value) is not None:
-            yield BASE, base_of(value)
-        elif value.dtype.hasobject:
-            yield from _items(np.asarray(value).flat)
+        if type(value) is np.ndarray and value.base is None and not value.dtype.hasobject:
+            return ()
+        base = base_of(value)
+        inner = [(BASE, base)] if base is not None else _items(np.asarray(value).flat) if value.dtype.hasobject else ()
+        return [*named(array_attributes(value)), *inner]
 
     def content(self, value: Any) -> Any:
         attributes = array_attributes(value)
@@ -532,6 +534,8 @@ class _Object(Kind):
     def content(self, value: Any) -> Any:
         return attributes_of(value)
 
+    borrow = content
+
     def fill(self, value: Any, content: Any) -> None:
         set_attributes(value, attributes_of(value), content)
 
@@ -619,7 +623,7 @@ def kind_of(value: object) -> Kind | None:
     """Return how to restore an object in place. None: it is pickled with the object that refers to it."""
     if id(value) in SCRATCH_OBJECTS:
         return SCRATCH
-    known = _of_types.get(id(type(value))) or _of_types(type(value))
+    known = _of_types(type(value))
     if known is METHOD:
         owner = getattr(value, "__self__", None)  # if it is pickled, it is another one after a restart
         return METHOD if isinstance(owner, _WITH_LASTING_METHODS) or kind_of(owner) is not None else None
@@ -627,9 +631,9 @@ def kind_of(value: object) -> Kind | None:
         return None if known is _REPLACED else known
     if _is_copied_by_program(type(value)) and not any(map(is_refused_by_pickle, attributes_of(value).values())):
         return OBJECT
-    if is_for_reading(value):
+    if is_file(type(value)) and is_for_reading(value):
         return FILE_TO_READ
-    if is_standard_stream(value) or is_closed_file(value):
+    if id(value) in STANDARD_IDS or (is_file(type(value)) and is_closed_file(value)):
         return AS_IT_IS
     if isinstance(value, CSV_READER):  # of other iterators the position would be lost
         return READER if all(kind_of(source) is not None for _, source in READER.parts(value)) else None
@@ -735,12 +739,17 @@ def is_refused_by_pickle(value: Any) -> bool:
     is_proxy = type(value) in weakref.ProxyTypes  # which seems to be of the type of its target
     if is_proxy or isinstance(value, ATOMS) or _is_copied_by_program(type(value)) or adapter_of(type(value)).is_given:
         return False
+    return not can_be_pickled(value, lambda one: kind_of(one) or reduced(one))
+
+
+def can_be_pickled(value: object, dump: Callable[[Any], object] = pickle.dumps) -> bool:
+    """Return whether a function that pickles accepts an object. Classes refuse by exceptions of any type."""
     try:
-        if kind_of(value) is None:
-            reduced(value)
+        with warnings.catch_warnings(action="ignore"):
+            dump(value)
     except Exception:
-        return True
-    return False
+        return False
+    return True
 
 
 def _says_its_state(value: object) -> bool:
@@ -755,4 +764,4 @@ def _builtin(value: object, types_: tuple[Any, ...]) -> Any:
 
 
 def _items(values: Iterable[object]) -> Parts:
-    return ((f"[{at}]", value) for at, value in enumerate(values))
+    return zip(map("[{}]".format, itertools.count()), values, strict=False)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 import threading
-from itertools import takewhile
 from typing import Any
 
+from taskgraph.loop.cpython.names import may_wait_for_lock
 from taskgraph.loop.state.origin import is_of_program, runs_program
 
 _MOMENT_S = 1.0
@@ -34,11 +33,7 @@ def line_with_lock(ident: int) -> str | None:
     frame = sys._current_frames().get(ident)
     if frame is None or not is_of_program(frame.f_globals.get("__name__", "")):
         return None
-    begun = list(takewhile(lambda one: one.offset <= frame.f_lasti, dis.get_instructions(frame.f_code)))
-    is_waiting = begun[-1].opname == "BEFORE_WITH" or (
-        begun[-1].opname.startswith("CALL") and any(one.argval == "acquire" for one in begun[-5:])
-    )
-    if not is_waiting or any(map(may_run_program, threading.enumerate())):
+    if not may_wait_for_lock(frame) or any(map(may_run_program, threading.enumerate())):
         return None
     return f"line {frame.f_lineno} of {frame.f_code.co_filename}"
 

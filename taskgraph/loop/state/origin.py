@@ -16,6 +16,8 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 from weakref import WeakKeyDictionary
 
+from taskgraph._native.per_type import PerType
+
 REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """Our functions that a job puts in place of others, each with the name of that place. The program may hold them."""
 
@@ -71,17 +73,14 @@ def is_at_module_level(value: Any) -> bool:
 
 def is_class_of_function(value: object) -> bool:
     """Tell whether a function of the program has made a class, which it makes again after a restart."""
-    if not isinstance(value, type):
-        return False
-    known = _classes.get(value)
-    if known is None:
-        is_own = is_of_program(value.__module__) or value.__module__ == "types"  # there Python 3.11 makes data classes
-        known = _classes[value] = is_own and not is_at_module_level(value)
-    return known
+    return isinstance(value, type) and is_made_by_function(value)
 
 
-_classes: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
-"""The results of `is_class_of_function`."""
+@PerType
+def is_made_by_function(cls: type) -> bool:
+    """Tell the same of what surely is a class."""
+    is_own = is_of_program(cls.__module__) or cls.__module__ == "types"  # there Python 3.11 makes data classes
+    return is_own and not is_at_module_level(cls)
 
 
 def runs_program(thread: threading.Thread) -> bool:

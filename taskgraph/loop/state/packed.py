@@ -59,7 +59,9 @@ def is_large(value: object) -> bool:
         return len(value) >= LARGE
     if type(value) is not np.ndarray or value.nbytes < LARGE or value.dtype.hasobject:
         return False
-    return (value.flags.c_contiguous or value.flags.f_contiguous) and base_of(value) is memory_of(value) is None
+    return (value.flags.c_contiguous or value.flags.f_contiguous) and (
+        value.base is None or base_of(value) is memory_of(value) is None
+    )
 
 
 class Places:

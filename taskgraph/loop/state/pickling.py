@@ -27,13 +27,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph._native.atoms import SkipsAtoms, checksum_of_atoms
+from taskgraph._native.per_type import PerType
 from taskgraph._native.sets import fill_set, layout_of
 from taskgraph.loop.cpython.flow import assigned
-from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, PerType, adapter_of, libraries, mark_as_scratch
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.loop.state.attributes import array_attributes
 from taskgraph.loop.state.constants import reduce_constant
 from taskgraph.loop.state.dict_views import reduce_dict_view
-from taskgraph.loop.state.files import reduce_file, reduce_reader
+from taskgraph.loop.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.loop.state.generators import reduce_generator
 from taskgraph.loop.state.kinds import reduced
 from taskgraph.loop.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
@@ -77,9 +78,9 @@ def unpack(parts: Sequence[bytes | bytearray]) -> Any:
 _NO_TASK = object()
 _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
-_MANY = 8
 _MOST_NESTED = 100
 _LIST_ITERATORS: tuple[type, ...] = (type(iter([])), type(reversed([])))
+_REPLACED = frozenset({set, frozenset, ArrayContent, np.ndarray, *_LIST_ITERATORS})
 
 
 @contextmanager
@@ -118,7 +119,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._later: list[tuple[object, object]] = []
         self._memory = [make(memory) for make in libraries.shared_memory]
         self._scratch: set[int] = set()
-        self.paths = paths
+        self.paths, self.replaced = paths, _REPLACED
+        self.watched = {id(task), id(find_ours), *SCRATCH_OBJECTS}
         self._task = task
         self.large = large
         self.types: set[type] = set()
@@ -182,7 +184,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return make, arguments
 
     def stand_in(self, value: Any) -> Any:
-        """Return what stands for an object that is not pickled, or None. Not called for most numbers and text."""
+        """Return what stands for an object that is not pickled, or None. `SkipsAtoms` asks about few."""
         if value is self._task:
             return ("task",)
         if value is find_ours:
@@ -197,7 +199,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return ("nan", id(value))
         if type(value) is set or type(value) is frozenset:
             return self._set(value)
-        if self.large is not None and type(value) in _CONTAINERS and len(value) >= _MANY and checksum_of_atoms(value):
+        if self.large is not None and type(value) in _CONTAINERS and checksum_of_atoms(value):
             return self._plain(value)
         if type(value) in _LIST_ITERATORS:
             return self._iterator(value)
@@ -241,13 +243,33 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
-        adapter, is_state = adapter_of(type(value)), self._task is not _NO_TASK
-        if adapter.reduce is not None and (made := reduce_constant(value) or adapter.reduce(value, is_state)):
+        cls, is_state = type(value), self._task is not _NO_TASK
+        if cls is np.ndarray:
+            return self._reduce_array(value, is_state)
+        reduce = adapter_of(cls).reduce
+        if reduce is not None and (made := reduce_constant(value) or reduce(value, is_state)):
             return made
-        if type(value) not in self.types:
-            self.types.add(type(value))
+        if cls not in self.types:
+            self.types.add(cls)
             if is_copied_as_another_class(value):
-                raise pickle.PicklingError(f"its copies are of another class than this {type(value).__name__}")
+                raise pickle.PicklingError(f"its copies are of another class than this {cls.__name__}")
+        if _is_special(cls):
+            return self._reduce_special(value, is_state)
+        return reduce_constant(value) or self._reduce_object(value) or NotImplemented
+
+    def _reduce_array(self, array: NDArray[Any], is_state: bool) -> Any:
+        for memory in self._memory:
+            if shared := memory.reduce(array, is_state):
+                return shared
+        view = None if array.base is None else reduce_view(array, self.paths)
+        return view or (NotImplemented if array.dtype.hasobject else reduce_array(array))
+
+    def _reduce_object(self, value: object) -> tuple[Any, ...] | None:
+        whole = reduce_whole(value, self._is_known) or (reduce_plain(value) if self._is_deep else None)
+        return whole and self._leave_for_later(whole, value)
+
+    def _reduce_special(self, value: Any, is_state: bool) -> Any:
+        """Return how to make an object of Python itself again, or a tensor."""
         if type(value) in weakref.ProxyTypes:  # first, because it seems to be of the type of its target
             return self._reduce_proxy(value)
         if type(value) is types.FunctionType and value in REPLACEMENTS:
@@ -281,8 +303,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, futures.Future):
             error = value.exception()
             return _done, (None if error else value.result(), error)
-        if whole := reduce_whole(value, self._is_known) or (reduce_plain(value) if self._is_deep else None):
-            return self._leave_for_later(whole, value)
+        if whole := self._reduce_object(value):
+            return whole
         if isinstance(value, BaseException) and type(value).__setstate__ is BaseException.__setstate__:
             return _reduce_exception(value)
         if isinstance(value, types.FunctionType):
@@ -291,13 +313,19 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, types.CellType):
             content = None if value == types.CellType() else (value.cell_contents,)
             return types.CellType, (), content, None, None, _fill_cell
-        if isinstance(value, np.ndarray) and type(value) is not np.ndarray:
-            return _reduce_subclass(value) or super().reducer_override(value)
-        if type(value) is np.ndarray and (view := reduce_view(value, self.paths)):
-            return view
-        if type(value) is np.ndarray and not value.dtype.hasobject:
-            return reduce_array(value)
+        if isinstance(value, np.ndarray) and (made := _reduce_subclass(value)):
+            return made
         return super().reducer_override(value)
+
+
+_SPECIAL: Any = type, weakref.ref, *weakref.ProxyTypes, futures.Future, BaseException, np.ndarray, io.IOBase, CSV_READER
+
+
+@PerType
+def _is_special(cls: type) -> bool:
+    kind = adapter_of(cls).kind
+    is_of_python = cls.__module__ in ("builtins", "itertools") or cls.__name__ == "cython_function_or_method"
+    return is_of_python or issubclass(cls, _SPECIAL) or (kind is not None and kind.is_tensor)
 
 
 def is_copied_as_another_class(value: Any) -> bool:

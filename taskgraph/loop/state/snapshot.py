@@ -43,7 +43,7 @@ from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.entries import Entry, Slot, assign, delete, entries_of
 from taskgraph.loop.state.form import form_of
 from taskgraph.loop.state.kind import Hooks, Kind
-from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, kind_of
+from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, can_be_pickled, kind_of
 from taskgraph.loop.state.listing import listing
 from taskgraph.loop.state.locks import is_held
 from taskgraph.loop.state.packed import Packed
@@ -389,6 +389,8 @@ class LoopState:
 
         A result that cannot be pickled is left out, such as the factors of a matrix. The function computes it again.
         """
+        if not (self._inner_cached or self.outside.cached):
+            return []
         found = results_for(self._inner_cached, None)
         if self.outside.cached:
             found += results_for(self.outside.cached, {id(value) for value, _ in self._found.values()})
@@ -397,15 +399,8 @@ class LoopState:
     def _can_be_kept(self, result: object) -> bool:
         """Return whether the result of a cached function can be pickled."""
         if id(result) not in self._tried:
-            self._tried[id(result)] = result, self._can_be_pickled(result)
+            self._tried[id(result)] = result, can_be_pickled(result, self._dump)
         return self._tried[id(result)][1]
-
-    def _can_be_pickled(self, value: object) -> bool:
-        try:
-            self._dump(value)
-        except Exception:
-            return False
-        return True
 
     def _look_at_weak(self, state: object) -> None:
         """Raise `Unkeepable` if an object lives that would end after a restart. No name here may keep it alive."""

@@ -15,8 +15,8 @@ import queue
 import threading
 import types
 import weakref
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
@@ -26,15 +26,33 @@ from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.loop.state.attributes import (
     ATOMS,
     attributes_of,
+    builtin_type,
     has_attributes,
     is_found_by_name,
+    lasting_attributes,
     named,
 )
-from taskgraph.loop.state.files import is_closed_file, is_for_reading, is_standard_stream
+from taskgraph.loop.state.files import is_closed_file, is_file, is_for_reading, is_standard_stream
 from taskgraph.loop.state.generators import why_not
+from taskgraph.loop.state.iterators import ITERATOR, is_of_python
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, TUPLE, is_filled_once, kind_of, may_be_address
-from taskgraph.loop.state.origin import ORIGINALS, is_class_of_function, is_of_library, runs_program
+from taskgraph.loop.state.kinds import (
+    AS_IT_IS,
+    LOWEST_ADDRESS,
+    OBJECT,
+    OPAQUE,
+    REDUCED,
+    TUPLE,
+    is_filled_once,
+    kind_of,
+)
+from taskgraph.loop.state.origin import (
+    ORIGINALS,
+    is_class_of_function,
+    is_made_by_function,
+    is_of_library,
+    runs_program,
+)
 from taskgraph.loop.state.views import address_of, base_of
 
 LONGEST_PATH = 400
@@ -98,108 +116,178 @@ def reach(
     Unkeepable
         An open file, a generator that runs, a key made by ``id(...)``, or an object that cannot be copied.
     """
-    return Walk(leave_out, modules).over(roots)
+    return walk(roots, Rules(), leave_out, modules)
 
 
-class Walk:
-    """A walk over objects (`reach`). Subclasses change what it comes to."""
+def reach_outside(
+    roots: Mapping[str, object],
+    leave_out: tuple[type, ...] = (),
+    modules: list[types.ModuleType] | None = None,
+    known: Container[object] = (),
+) -> Objects:
+    """Yield all objects outside of a function that may change.
 
-    def __init__(self, leave_out: tuple[type, ...] = (), modules: list[types.ModuleType] | None = None) -> None:
-        self._leave_out, self._modules = leave_out, modules
-        self._ordinary: set[type] = set()
-        self._numbers: dict[int, str] = {}
-        self._seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
+    The parameters are those of `reach`. What is in `known` is skipped too, with all that only it leads to.
 
-    def over(self, roots: Mapping[str, object]) -> Objects:
-        """Yield the objects that these lead to."""
-        todo = collections.deque(roots.items())
-        while todo:
-            path, value = todo.popleft()
-            if type(value) in _PLAIN:
-                if may_be_address(value):
-                    self._numbers[value] = path
-                continue
-            if type(value) is types.FunctionType:
-                value = ORIGINALS.get(value, value)
-            if id(value) in self._seen or self._is_left_out(path, value):
-                continue
-            kind = self._kind_at(path, value)
-            self._seen[id(value)] = value
-            if kind is None:
-                continue
-            if kind is not TUPLE:
-                yield path + CELL * (type(value) is types.CellType), value, kind
-            start = path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
-            todo.extend((start + label, part) for label, part in self._parts_of(value, kind))
-        self._end()
+    Raises
+    ------
+    Unkeepable
+        An object could not be kept if it changed.
+    """
+    return walk(roots, Rules(lasting_attributes, is_outside=True), leave_out, modules, known)
 
-    def _is_left_out(self, path: str, value: object) -> bool:
-        """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
-        if id(value) in SCRATCH_OBJECTS:
-            return False
-        if type(value) is np.ndarray and value.base is not None:
-            _refuse_foreign_view(path, value)
-        if type(value) in self._ordinary:
-            return False
-        if not adapter_of(type(value)).is_given:
-            self._refuse(path, value)
-        if isinstance(value, (*ATOMS, *self._leave_out)) and not _has_own_state(value):
-            if self._modules is not None and isinstance(value, types.ModuleType):
-                self._modules.append(value)
-            return True
-        if not issubclass(type(value), _LOOKED_AT):
-            self._ordinary.add(type(value))
-        return False
 
-    def _kind_at(self, path: str, value: object) -> Kind | None:
-        """Return how to restore an object. None: it is pickled, and has no parts."""
-        if value is _BUILTINS:
-            return AS_IT_IS
+class Rules(NamedTuple):
+    """What a walk comes to.
+
+    Attributes
+    ----------
+    attributes
+        Returns the attributes of an object that count.
+    is_outside
+        Whether the objects lie outside of the function. Each has a kind then, and the walk also follows the state of
+        an object with ``__setstate__``, and the keys of a dictionary.
+    refuses
+        Whether what cannot be kept is an error, and not skipped.
+    only_data
+        Whether it follows only containers, arrays and generators of random numbers. From other objects of a library
+        it would soon come to all of it.
+    """
+
+    attributes: Callable[[object], dict[str, object]] = attributes_of
+    is_outside: bool = False
+    refuses: bool = True
+    only_data: bool = False
+
+
+def walk(
+    roots: Mapping[str, object],
+    rules: Rules,
+    leave_out: tuple[type, ...] = (),
+    modules: list[types.ModuleType] | None = None,
+    known: Container[object] = (),
+) -> Objects:
+    """Yield the objects that some variables lead to. The other parameters are those of `reach_outside`."""
+    todo = collections.deque[tuple[str, Any]](roots.items())
+    ordinary: set[type] = set()  # the types of which no object is left out
+    numbers: dict[int, str] = {}
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
+    while todo:
+        path, value = todo.popleft()
+        if type(value) in _PLAIN:
+            if type(value) is int and value > LOWEST_ADDRESS:
+                numbers[value] = path
+            continue
+        if type(value) is types.FunctionType:
+            value = ORIGINALS.get(value, value)
+        cls, number = type(value), id(value)
+        if number in seen or value in known:
+            continue
+        if rules.only_data and (callable(value) or isinstance(value, types.ModuleType)):
+            continue
         try:
-            return kind_of(value)
-        except Exception as error:  # of its own `__reduce_ex__`
-            raise Refused(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
+            if cls is np.ndarray and number not in SCRATCH_OBJECTS:
+                if value.base is not None:
+                    _refuse_foreign_view(path, value)
+            elif cls not in ordinary and number not in SCRATCH_OBJECTS:
+                if _is_left_out(path, value, rules, leave_out):
+                    if modules is not None and isinstance(value, types.ModuleType):
+                        modules.append(value)
+                    continue
+                if not issubclass(cls, _LOOKED_AT):
+                    ordinary.add(cls)
+            seen[number] = value
+            kind = _kind_outside(path, value) if rules.is_outside else _kind_at(path, value)
+        except Unkeepable:
+            if rules.refuses:
+                raise
+            continue
+        if kind is None:
+            continue
+        if kind is not TUPLE:
+            yield path + CELL * (cls is types.CellType), value, kind
+        if not kind.is_given and (rules.is_outside or not adapter_of(cls).is_whole):
+            start = path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
+            for label, part in _parts_of(value, kind, rules):
+                todo.append((start + label, part))
+    if numbers and not rules.is_outside:
+        _refuse_addresses(numbers, seen)
 
-    def _refuse(self, path: str, value: object) -> None:
-        """Raise `Unkeepable` if an object of this type cannot be kept."""
-        if not is_for_reading(value):
-            refuse(path, value)
 
-    def _attributes_of(self, value: object) -> dict[str, object]:
-        """Return the attributes of an object that belong to the state."""
-        return attributes_of(value)
+def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, ...]) -> bool:
+    """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
+    is_read = not rules.is_outside and is_file(type(value)) and is_for_reading(value)
+    if not (is_read or adapter_of(type(value)).is_given):
+        refuse(path, value)
+    return isinstance(value, (*ATOMS, *leave_out)) and not _has_own_state(value)
 
-    def _parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
-        """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
-        return [] if adapter_of(type(value)).is_whole else self._all_parts_of(value, kind)
 
-    def _all_parts_of(self, value: object, kind: Kind) -> list[tuple[str, object]]:
-        """Return these also for a part of a figure."""
-        if kind.is_given:
-            return []
-        if is_of_library(value):  # such as a decorator: what matters is the function of the program behind it
-            functions = [
-                (label, getattr(part, "cell_contents", part))
-                for label, part in kind.parts(value)
-                if part != types.CellType()
-            ]
-            return [(label, one) for label, one in functions if isinstance(one, types.FunctionType)]
-        inner: Any = self._attributes_of(value) if kind is OBJECT else value
-        parts: list[tuple[str, object]] = []
-        if isinstance(inner, dict | set | list | tuple):
-            items = itertools.chain(inner, dict.values(inner)) if isinstance(inner, dict) else inner
-            parts += [("", number) for number in integers_above(items, LOWEST_ADDRESS)]
-        if not checksum_of_atoms(inner):
-            parts += named(inner) if kind is OBJECT else kind.parts(value)
-        if kind is OBJECT and is_class_of_function(type(value)):
-            parts.append((".__class__", type(value)))
-        if not kind.has_attributes and type(value).__dictoffset__:
-            parts.append((".__dict__", vars(value)))
-        return parts
+def _kind_at(path: str, value: object) -> Kind | None:
+    """Return how to restore an object. None: it is pickled, and has no parts."""
+    if value is _BUILTINS:
+        return AS_IT_IS
+    try:
+        return kind_of(value)
+    except Exception as error:  # of its own `__reduce_ex__`
+        raise Refused(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
 
-    def _end(self) -> None:
-        """Raise `Unkeepable` if the program keeps the address of an object."""
-        _refuse_addresses(self._numbers, self._seen)
+
+def _kind_outside(path: str, value: object) -> Kind:
+    """Return how to restore an object that nothing pickles, or to notice its changes."""
+    if (outside := adapter_of(type(value)).outside) and id(value) not in SCRATCH_OBJECTS:
+        return outside
+    if is_standard_stream(value):
+        return AS_IT_IS
+    kind = _kind_at(path, value)
+    if kind is None:
+        return ITERATOR if is_of_python(value) else OPAQUE
+    return OBJECT if kind is REDUCED and builtin_type(type(value)) is object else kind
+
+
+def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
+    """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
+    cls = type(value)
+    if cls is types.FunctionType and is_of_library(value):  # such as a decorator, around a function of the program
+        inner = [(label, getattr(one, "cell_contents", one)) for label, one in kind.parts(value) if one != _EMPTY]
+        return [(label, one) for label, one in inner if isinstance(one, types.FunctionType)]
+    content = rules.attributes(value) if kind is OBJECT else value
+    parts: list[tuple[str, object]] = []
+    if isinstance(content, dict | set | list | tuple):
+        items = itertools.chain(content, dict.values(content)) if isinstance(content, dict) else content
+        parts += zip(itertools.repeat(""), integers_above(items, LOWEST_ADDRESS))
+    if not checksum_of_atoms(content):
+        parts += named(content) if kind is OBJECT else kind.parts(value)
+    if kind is OBJECT and is_made_by_function(cls):
+        parts.append((".__class__", cls))
+    if not kind.has_attributes and cls.__dictoffset__:
+        parts.append((".__dict__", vars(value)))
+    if rules.only_data:
+        return [part for part in parts if type(part[1]).__module__.startswith(_WITH_DATA)]
+    if rules.is_outside and isinstance(value, dict | set):
+        parts += _keys(value)
+    if rules.is_outside and kind is REDUCED:
+        parts.append((STATE, kind.content(value)))
+    return parts
+
+
+STATE = ".__getstate__()"
+"""Marks the state of an object with ``__setstate__`` in a path."""
+
+_EMPTY = types.CellType()
+_WITH_DATA = "builtins", "collections", "itertools", "numpy", "random", "types"
+
+
+def _keys(container: Iterable[object]) -> list[tuple[str, object]]:
+    """Return the objects among the elements of a set, or the keys of a dictionary, in the same order everywhere."""
+    objects = [one for one in container if not (isinstance(one, ATOMS) or checksum_of_atoms((one,)))]
+    if isinstance(container, set):
+        objects.sort(key=_text_of)
+    return [(f"{{#{at}}}", one) for at, one in enumerate(objects)]
+
+
+def _text_of(value: object) -> str:
+    plain = {name: one for name, one in attributes_of(value).items() if isinstance(one, ATOMS)}
+    return f"{type(value).__qualname__} {plain}"
 
 
 def _has_own_state(value: object) -> bool:
@@ -223,8 +311,6 @@ def _refuse_foreign_view(path: str, array: Any) -> None:
 
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
     """Raise `Unkeepable` if one of the numbers, given with their paths, is the address of an object."""
-    if not numbers:
-        return
     arrays = {address_of(value) for value in seen.values() if isinstance(value, np.ndarray)}
     for number in numbers.keys() & arrays:
         raise Unkeepable(numbers[number], "the address of an array, which changes after a failure: get it in each step")
@@ -257,7 +343,7 @@ def refuse(path: str, value: object) -> None:
             "a queue, and a thread that may use it is running, which would begin again after a failure: use a "
             "concurrent.futures.Executor, whose results are kept",
         )
-    is_file = isinstance(value, io.IOBase) and not isinstance(value, io.StringIO | io.BytesIO)
+    is_on_disk = is_file(type(value)) and not isinstance(value, io.StringIO | io.BytesIO)
     if (refuse_own := adapter_of(type(value)).refuse) and (why := refuse_own(value)):
         raise Refused(path, why)
     if type(value).__module__ == "multiprocessing.shared_memory":
@@ -265,7 +351,7 @@ def refuse(path: str, value: object) -> None:
             path,
             "shared memory, which a restart would not find again: use an array of NumPy, or make it within each step",
         )
-    if is_file and not (is_standard_stream(value) or is_closed_file(value)):
+    if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
         raise Refused(path, "an open file: use comm.open to write in several steps, or open it within each step")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
         raise Refused(path, "a coroutine, which cannot be copied: wait for its result within the step")

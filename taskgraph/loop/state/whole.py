@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import copyreg
 import enum
-import pickle
 import types
 import weakref
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary
 
+from taskgraph._native.per_type import PerType
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import attributes_of, builtin_type, defines
 from taskgraph.loop.state.kind import Kind
@@ -26,6 +25,7 @@ from taskgraph.loop.state.kinds import (
     OBJECT,
     SEQUENCE,
     SET,
+    can_be_pickled,
     consists_of_lists,
     is_refused_by_pickle,
     kind_of,
@@ -48,10 +48,10 @@ def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, .
     is_known
         Tells whether the restored function has an object too.
     """
-    cls = type(value)
-    has_to = _kept_whole.get(cls)
-    if has_to is None:
-        has_to = _kept_whole[cls] = _has_to_be_whole(value)
+    known = _kept_whole(type(value))
+    if not known:
+        known.append(_has_to_be_whole(value))
+    has_to = known[0]
     return reduce_by_attributes(value, is_known) if has_to else None
 
 
@@ -63,7 +63,8 @@ def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda
     return _bare, (cls,), _KINDS[builtin_type(cls)].content(value), None, None, fill_whole
 
 
-_kept_whole: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
+_kept_whole: PerType[list[bool]] = PerType(lambda cls: [])
+"""What the first object of each class has shown."""
 
 
 def _has_to_be_whole(value: object) -> bool:
@@ -114,13 +115,7 @@ def _cannot_be_copied(value: object) -> bool:
         return False
     if is_refused_by_pickle(value):
         return True
-    if kind_of(value) not in (LOCK, AS_IT_IS):
-        return False
-    try:
-        pickle.dumps(value)
-    except Exception:
-        return True
-    return False
+    return kind_of(value) in (LOCK, AS_IT_IS) and not can_be_pickled(value)
 
 
 def _bare(cls: type) -> object:

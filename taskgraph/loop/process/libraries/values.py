@@ -14,7 +14,6 @@ import os
 import re
 import threading
 import types
-import warnings
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -32,7 +31,7 @@ from taskgraph.loop.process.walks import reach_data
 from taskgraph.loop.state.attributes import is_found_by_name
 from taskgraph.loop.state.constants import note_constants
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import AS_IT_IS
+from taskgraph.loop.state.kinds import AS_IT_IS, can_be_pickled
 from taskgraph.loop.state.origin import is_of_program
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
@@ -145,12 +144,7 @@ def _can_be_copied(content: object, private: PrivateValues) -> bool:
             is_kept = value in private or private.is_shared(value) or isinstance(value, _KEPT)
             return 0 if is_kept or is_of_program(module) or str(module).startswith("taskgraph") else None
 
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            Pickler(io.BytesIO()).dump(content)
-    except Exception:
-        return False
-    return True
+    return can_be_pickled(content, Pickler(io.BytesIO()).dump)
 
 
 _KEPT = np.ndarray, type(threading.Lock()), type(threading.RLock()), weakref.ref
