@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop import scheduler
-from taskgraph.loop import task as loop_task
+from taskgraph.loop import runner, scheduler
 
 STEPS = 9
 
@@ -144,7 +143,7 @@ def starts_many_loops(comm):
 
 
 def test_many_loops_within_a_loop_over_range_are_worth_a_warning(monkeypatch, caplog):
-    monkeypatch.setattr(loop_task, "MOST_KEPT", 20_000)
+    monkeypatch.setattr(runner, "MOST_KEPT", 20_000)
     tg.run(starts_many_loops, progress="off")
     assert [record.getMessage()[:30] for record in caplog.records] == ["task 0 has finished 4 loops ov"]
 
