@@ -249,7 +249,7 @@ class Particle:
 
 
 def particles(comm, steps):
-    """Return the CPU time of each boundary, and of a pickle of the same objects."""
+    """Return for each step the CPU time before it, and that of a pickle of the same objects."""
     many = [Particle(number) for number in range(OBJECTS)]
     times, ended = [], None
     for step in comm.steps(steps):
@@ -263,9 +263,12 @@ def particles(comm, steps):
 
 
 def boundaries(options):
-    with mock.patch.multiple(scheduler, OVERHEAD=0, LITTLE_OVERHEAD=0, SHORTEST_S=0):  # one before each step
-        found = tg.run(particles, args=(options.blocks + WARM_UP,), **JOB)
-    return found and show(f"boundary, {OBJECTS} objects", *median_of(found[WARM_UP:]))
+    with mock.patch.multiple(scheduler, OVERHEAD=0, LITTLE_OVERHEAD=0, SHORTEST_S=0):  # as often as possible
+        found = tg.run(particles, args=(2 * (options.blocks + WARM_UP),), **JOB)
+    if found is None:
+        return None
+    with_boundary = [(before, pickled) for before, pickled in found if before > pickled]  # a boundary pickles too
+    return show(f"boundary, {OBJECTS} objects", *median_of(with_boundary[WARM_UP:]))
 
 
 PARTS = {

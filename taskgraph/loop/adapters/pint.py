@@ -7,13 +7,14 @@ from taskgraph.loop.state.adapter import (
     adapt,
 )
 from taskgraph.loop.state.pickling import CannotCopy, is_copied_as_another_class
+from taskgraph.loop.state.walk import TEACH
 
 
 def _reduce(value: object, is_state: bool) -> None:
     if is_copied_as_another_class(value):
         raise CannotCopy(
             f"its copies are of another class than this {type(value).__name__}. Make the registry at module level, "
-            "and give it to pint.set_application_registry"
+            f"and give it to pint.set_application_registry. {TEACH}"
         )
 
 
