@@ -15,11 +15,6 @@ _READ = frozenset({
 })  # fmt: skip
 
 
-def path_of(database: sqlite3.Connection) -> str:
-    """Return the path of the file, or an empty string."""
-    return str(next(database.execute("PRAGMA database_list"))[2])
-
-
 def keep_tables(database: sqlite3.Connection) -> None:
     """From now on ignore what changes the tables, except temporary ones."""
     with suppress(sqlite3.DatabaseError):

@@ -25,12 +25,13 @@ from typing import Any
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
 from taskgraph.loop.sandbox import patches
-from taskgraph.loop.sandbox.databases import keep_tables, path_of, release_tables
+from taskgraph.loop.sandbox.databases import keep_tables, release_tables
 from taskgraph.loop.sandbox.file_times import made_at
 from taskgraph.loop.sandbox.patches import When
 from taskgraph.loop.sandbox.recording import earlier_content, has_removed, make_directory
 from taskgraph.loop.sandbox.undone_files import note_time
 from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.state.files import path_of
 from taskgraph.loop.state.origin import ORIGINALS, imported
 
 _OPEN, _RMTREE = io.open, shutil.rmtree

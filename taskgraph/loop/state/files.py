@@ -10,6 +10,7 @@ import csv
 import gc
 import io
 import os
+import sqlite3
 import sys
 import threading
 from functools import lru_cache
@@ -68,6 +69,11 @@ def _is_stateless(encoding: str) -> bool:
     decoder = codecs.getincrementaldecoder(encoding)()
     decoder.decode("a".encode(encoding))
     return decoder.getstate() == (b"", 0)
+
+
+def path_of(database: sqlite3.Connection) -> str:
+    """Return the path of the file of a database, or an empty string."""
+    return str(next(database.execute("PRAGMA database_list"))[2])
 
 
 def place_in(file: Any) -> Place:

@@ -34,7 +34,6 @@ import xxhash
 
 from taskgraph._native.per_type import PerType
 from taskgraph._native.sets import fill_set, layout_of
-from taskgraph.loop.sandbox.databases import path_of
 from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, full_name, libraries
 from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
@@ -61,6 +60,7 @@ from taskgraph.loop.state.files import (
     is_closed_file,
     is_file,
     is_for_reading,
+    path_of,
 )
 from taskgraph.loop.state.generators import SUSPENDED
 from taskgraph.loop.state.iterators import ITERATOR
