@@ -20,7 +20,7 @@ _MODULE = "mpi4py.MPI"
 
 
 class _Finalize:
-    """Takes the place of ``MPI.Finalize`` from the first job on."""
+    """Takes the place of ``MPI.Finalize`` from the first job on, until `restore_finalize`."""
 
     def __init__(self) -> None:
         self.original: Callable[[], None] | None = None
