@@ -1,7 +1,7 @@
 """Iterative SPMD programs that survive the death of processes.
 
-`run` starts a loop program: an ordinary MPI program whose main loop is over ``comm.steps``. `Job` and `Task` are for
-graph programs.
+`steps` protects the loop of a program as it is. `run` starts a loop program, whose main loop is over ``comm.steps``, and
+which recovers in place. `Job` and `Task` are for graph programs.
 """
 
 import logging
@@ -11,6 +11,7 @@ from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, Usage
 from taskgraph.job import Job, TaskBuilder
 from taskgraph.loop.comm.communicator import Comm
 from taskgraph.loop.run import run
+from taskgraph.loop.standalone.api import on_commit, resuming, steps
 from taskgraph.loop.state.register import register, register_global, scratch
 from taskgraph.program import topology
 from taskgraph.program.channel import InboundChannel, OutboundChannel
@@ -34,10 +35,13 @@ __all__ = [
     "UsageError",
     "__version__",
     "load_checkpoint",
+    "on_commit",
     "register",
     "register_global",
+    "resuming",
     "run",
     "scratch",
+    "steps",
     "testing",
     "topology",
 ]

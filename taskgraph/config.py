@@ -20,7 +20,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 from taskgraph.errors import UsageError
 from taskgraph.spelling import read_duration, read_switch
 
-Placement = Literal["buddy", "dedicated"]
+Placement = Literal["buddy", "dedicated", "pinned"]
+"""``"pinned"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
 Resuming = Literal["auto", "never", "require", "changed"]
@@ -29,7 +30,12 @@ Inputs: TypeAlias = tuple[tuple[str, str], ...]
 
 PREFIX = "TASKGRAPH_"
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
-_CHOICES = {"placement": Placement, "progress": ProgressMode, "waiting": Waiting, "resume": Resuming}
+_CHOICES = {
+    "placement": Literal["buddy", "dedicated"],
+    "progress": ProgressMode,
+    "waiting": Waiting,
+    "resume": Resuming,
+}
 _SWITCHES = ("rehearse", "list_state")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
@@ -190,7 +196,7 @@ class Config:
         self._bound("checkpoint_timeout_s", 0, 86400)
         self._check_checkpoints()
         for option, allowed in _CHOICES.items():
-            if getattr(self, option) not in get_args(allowed):
+            if getattr(self, option) not in get_args(Placement if option == "placement" else allowed):
                 raise UsageError(f"{option}={getattr(self, option)!r} is not one of {', '.join(get_args(allowed))}")
         self._check_etcd()
 

@@ -120,6 +120,8 @@ class Job:
             etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
             **options,
         )
+        if self.config.placement == "pinned":
+            raise UsageError("placement='pinned' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
         self._linkages: dict[str, Linkage] = {}

@@ -103,6 +103,11 @@ def finalize_postponed() -> Iterator[None]:
             sys.meta_path.remove(finder)
 
 
+def is_job_running() -> bool:
+    """Return whether this process runs a job now."""
+    return _state.num_jobs > 0
+
+
 def never_finalize() -> None:
     """Let ``MPI.Finalize()`` do nothing from now on, also if the program has given it to `atexit`."""
     _state.would_hang = True

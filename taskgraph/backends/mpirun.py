@@ -150,7 +150,13 @@ class Where:
 
 
 def launch_line(
-    launcher: Launcher, where: Where, options: Sequence[str], program: Sequence[str], environ: Mapping[str, str]
+    launcher: Launcher,
+    where: Where,
+    options: Sequence[str],
+    program: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    ulfm: bool = True,
 ) -> list[str]:
     """Return the command that starts ranks.
 
@@ -162,9 +168,13 @@ def launch_line(
         The program and its arguments.
     environ
         The environment from which variables are forwarded to the ranks.
+    ulfm
+        Whether the job shall go on when a rank dies, if the launcher can do that.
     """
     words = [launcher.path]
     if launcher.mpi.name == "Open MPI":
+        words += ["--allow-run-as-root"] if os.geteuid() == 0 else []
+        words += ["--with-ft", "ulfm"] if ulfm and launcher.survives_ranks and "--with-ft" not in options else []
         words += _open_mpi(launcher, where, options, environ)
         for variable in _passed_on(environ):
             words += ["-x", variable]
@@ -183,9 +193,7 @@ def keeps_children(where: Where, options: Sequence[str], environ: Mapping[str, s
 
 def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     option_text = " ".join(options)
-    words = ["--allow-run-as-root"] if os.geteuid() == 0 else []
-    if launcher.survives_ranks and "--with-ft" not in options:
-        words += ["--with-ft", "ulfm"]
+    words: list[str] = []
     is_here = _is_on_one_machine(where, options, environ)
     if (where.is_crowded or (is_here and where.is_confined)) and "bind-to" not in option_text:
         words += ["--bind-to", "none"]  # Open MPI would bind ranks to cores outside of the allowed ones too

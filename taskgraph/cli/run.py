@@ -14,9 +14,11 @@ from taskgraph.backends import slurm
 from taskgraph.backends.cores import count_cores
 from taskgraph.backends.mpi_version import built_with
 from taskgraph.backends.mpirun import Where, find_launcher, keeps_children, launch_line
+from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.supervisor import Command, Supervisor
 
 
@@ -44,11 +46,20 @@ def program(words: Sequence[str]) -> list[str]:
     "--relaunches", default=100, show_default=True, type=click.IntRange(0), help="Maximum number of relaunches."
 )
 @click.option("--requeue", is_flag=True, help="Let Slurm queue the job again if it stopped early, with a checkpoint.")
+@click.option("--torch", is_flag=True, help="Set RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT.")
+@click.option("--no-ulfm", is_flag=True, help="Start Open MPI without its fault tolerance: relaunch after each death.")
 @click.option("--dry-run", is_flag=True, help="Print the launch line and do nothing.")
 @click.argument("options", nargs=-1, type=click.UNPROCESSED, metavar="DRIVER.PY [ARGUMENTS]")
 @click.pass_context
 def run(
-    ctx: click.Context, ranks: int | None, relaunches: int, requeue: bool, dry_run: bool, options: Sequence[str]
+    ctx: click.Context,
+    ranks: int | None,
+    relaunches: int,
+    requeue: bool,
+    torch: bool,
+    no_ulfm: bool,
+    dry_run: bool,
+    options: Sequence[str],
 ) -> None:
     """Run a driver under the MPI that taskgraph was compiled for.
 
@@ -68,14 +79,16 @@ def run(
         given = cache(lambda: slurm.allocation(os.environ))
         launcher = cache(lambda: find_launcher(built_with(), os.environ))
 
-        def command(attempt: int) -> Command:  # it runs other programs, so call it only once signals are handled
+        def command(attempt: SupervisedAttempt | None) -> Command:  # it runs other programs: handle signals first
             environ = {**os.environ, "TASKGRAPH_SUPERVISED": ""}
-            place = where(given(), ranks, attempt)
-            line = launch_line(launcher(), place, options, words, environ)
+            number, needs_all = (0, False) if attempt is None else (attempt.number, attempt.has_state)
+            place = where(given(), ranks, number, needs_all=needs_all)
+            start = as_under_torchrun(words, place, os.environ) if torch else words
+            line = launch_line(launcher(), place, options, start, environ, ulfm=not no_ulfm)
             return Command(line, keeps_children=keeps_children(place, options, environ), ranks=place.ranks)
 
         if dry_run:
-            click.echo(shlex.join(command(0).line))
+            click.echo(shlex.join(command(None).line))
             return
         status = Supervisor(command, os.environ, relaunches, _say).run()
         if requeue and status == STOPPED_EARLY and (allocation := given()) is not None:
@@ -86,8 +99,11 @@ def run(
     sys.exit(status)
 
 
-def where(given: slurm.Allocation | None, ranks: int | None, attempt: int) -> Where:
-    """Choose the hosts of an attempt: all hosts for the first one, later only those that answer."""
+def where(given: slurm.Allocation | None, ranks: int | None, attempt: int, *, needs_all: bool = False) -> Where:
+    """Choose the hosts of an attempt: all hosts for the first one, later only those that answer.
+
+    With `needs_all` the number of ranks stays, even if they have to share cores then.
+    """
     cpus = os.cpu_count() or 1
     if given is None:
         allowed = os.sched_getaffinity(0)
@@ -109,6 +125,9 @@ def where(given: slurm.Allocation | None, ranks: int | None, attempt: int) -> Wh
         )
     slots = {host: given.slots[host] for host in live}
     _say(f"{len(live)} of {len(given.slots)} hosts answer: {', '.join(live) or 'none'}")
+    if needs_all and live and sum(slots.values()) < wanted:
+        _say(f"the program needs all its {wanted} ranks, so they share {sum(slots.values())} CPUs, and are slower")
+        slots, oversubscribed = dict.fromkeys(live, -(-wanted // len(live))), True
     return Where(
         ranks=min(wanted, max(sum(slots.values()), 1)),
         cores=cores,

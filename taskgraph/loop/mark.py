@@ -25,6 +25,8 @@ class Mark(NamedTuple):
         How the loop began (`taskgraph.loop.resume.Start`).
     around
         The variables of the plain loops around this one, if they are numbers or text, when it began.
+    items
+        How a loop over other items than numbers finds its place (`taskgraph.loop.standalone.items`).
     """
 
     step: int | None
@@ -34,6 +36,7 @@ class Mark(NamedTuple):
     loop: str
     start: bytes
     around: dict[str, object]
+    items: bytes = b""
 
     def frozen(self) -> Mark:
         """Return a mark that stays the same when the program changes its arrays."""

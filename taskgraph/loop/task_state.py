@@ -63,6 +63,8 @@ class TaskState(NamedTuple):
         What the first loop was started from (`taskgraph.loop.provenance`), if the job has checkpoints.
     at_end
         If the function has returned and the job has checkpoints: the state at the end of its last loop, or None.
+    files
+        The files that a program with `taskgraph.steps` has opened before its loop (`taskgraph.loop.standalone.files`).
     """
 
     first_random: random_state.States
@@ -88,6 +90,7 @@ class TaskState(NamedTuple):
     balance: int = 0
     origin: Mapping[str, Any] = {}
     at_end: TaskState | None = None
+    files: Mapping[str, tuple[bytes | int, bool]] = {}
 
 
 def to_snapshot(state: TaskState, places: Places) -> list[Large]:

@@ -86,6 +86,9 @@ class TaskMessenger(Protocol):
     def needs_boundary(self) -> bool:
         """Return True if the next boundary shall come soon, for a checkpoint. Only one rank knows this."""
 
+    def is_behind(self) -> bool:
+        """Return True if a backup has not acknowledged the newest snapshot of this rank."""
+
     def runs(self, task: TaskId | None) -> None:
         """Note whose code runs from now on. A failure or an error names this task."""
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from enum import Enum, auto
 
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 
 
 class KeeperPhase(Enum):
@@ -124,6 +124,13 @@ def patience_s(phase: KeeperPhase, keeps_etcd: bool) -> float:
     if phase is KeeperPhase.LINGERING or (phase is KeeperPhase.EMPTY and not keeps_etcd):
         return 2.0
     return math.inf
+
+
+def grace_of_pinned_s(ending: Ending, grace_s: float, *, is_supervised: bool) -> float:
+    """Return how long pinned ranks may take to leave a job that has failed. Most wait within a library, for ever."""
+    if ending.status == STOPPED_EARLY:
+        return grace_s
+    return 0.0 if ending.lost and is_supervised else min(grace_s, 1.0)
 
 
 def step(phase: KeeperPhase, fact: Fact) -> tuple[KeeperPhase, tuple[KeeperAction, ...]]:

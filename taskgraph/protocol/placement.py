@@ -132,7 +132,7 @@ def assign(num_tasks: int, hosts: Sequence[Host], backups: int, placement: Place
     if placement == "dedicated":
         workers = max(1, len(hosts) // (1 + backups))
     pieces = min(num_tasks, PIECES * workers)
-    candidates = ranks if placement == "buddy" or workers == len(hosts) else ranks[workers:]
+    candidates = ranks if placement != "dedicated" or workers == len(hosts) else ranks[workers:]
     load = Load(candidates)
     replicas = []
     for piece in range(pieces):

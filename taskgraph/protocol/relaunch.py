@@ -95,6 +95,8 @@ class EndedAttempt:
         The number of the last job that the program has started. The other attributes are about this job.
     ending
         How the job ended. None: no end was recorded.
+    loss
+        Which death has made the keepers end all ranks, or empty.
     survived
         Whether the job has survived the loss of a rank.
     program_status
@@ -118,6 +120,7 @@ class EndedAttempt:
     working: frozenset[TaskId] = frozenset()
     job: int = 0
     ending: Ending | None = None
+    loss: str = ""
     survived: bool = False
     program_status: int = 0
     cut_off: bool = False
@@ -176,7 +179,7 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
         return GiveUp(_failure(last), f"the launcher {_ended(last)} before all ranks had reached the start of the job")
     what = "the job" if last.ending is None else "the program"
     who = f"the launcher {_ended(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
-    reason = f"{who} before {what} was over"
+    reason = last.loss or f"{who} before {what} was over"
     fruitless = _fruitless(attempts)
     if fruitless >= FRUITLESS:
         why = f"{reason}; {fruitless} relaunches in a row made no progress{_suspects(attempts[-FRUITLESS:])}"

@@ -4,15 +4,16 @@
    snapshot committed nothing beyond it.
 2. A job without any snapshots starts from scratch only if nothing can have been committed.
 3. A checkpoint that is newer than the best boundary in memory takes precedence.
+4. A pinned task stays on its rank. If the host of that rank lacks its snapshot, a holder sends it (`handovers`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from taskgraph.config import Placement
-from taskgraph.ids import Epoch, Generation, Host, Rank
+from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.inventory import CommitPoint, HostInventory, SnapshotRange
@@ -94,7 +95,7 @@ def first_decision_after_relaunch(
     return Decision(
         generation=first_generation(attempt),
         host_of=before.host_of,
-        layout=relocate(layout, host_of, found.holders, backups, placement),
+        layout=layout if placement == "pinned" else relocate(layout, host_of, found.holders, backups, placement),
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,
@@ -107,6 +108,20 @@ def first_decision_after_relaunch(
         why=found.why,
         by="start",
     )
+
+
+def handovers(decision: Decision) -> tuple[Decision, dict[TaskId, Rank]]:
+    """Return which rank sends the snapshot of each pinned task whose host lacks it, and the decision after that.
+
+    Such a task counts as rebuilt, so that its rank takes a snapshot of it and sends copies to its backups.
+    """
+    senders = {
+        task: decision.ranks_of[min(hosts)][0]
+        for task, hosts in enumerate(decision.holders)
+        if hosts and decision.host_of[decision.layout.primary(task)] not in hosts
+    }
+    holders = tuple(frozenset() if task in senders else hosts for task, hosts in enumerate(decision.holders))
+    return replace(decision, holders=holders, rebuild=tuple(sorted({*decision.rebuild, *senders}))), senders
 
 
 def _without_memory(had_begun: bool, checkpoint: Epoch | None, why: str) -> StateLost | None:

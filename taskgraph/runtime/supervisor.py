@@ -77,7 +77,7 @@ class Supervisor:
     Parameters
     ----------
     command
-        Returns the command that starts an attempt, given its number.
+        Returns the command that starts an attempt.
     environ
         The environment of the launcher.
     limit
@@ -88,7 +88,7 @@ class Supervisor:
 
     def __init__(
         self,
-        command: Callable[[int], Command],
+        command: Callable[[SupervisedAttempt], Command],
         environ: Mapping[str, str],
         limit: int,
         say: Callable[[str], None],
@@ -130,7 +130,7 @@ class Supervisor:
     def _try(self, attempt: SupervisedAttempt) -> Outcome:
         self._stop_request.begin()
         if not self._wish.end:  # a signal may have come between two attempts
-            command = self._command(attempt.number)
+            command = self._command(attempt)
             if attempt.number == 0:
                 attempt.note_ranks(command.ranks)
             environ = {**self._environ, "TASKGRAPH_SUPERVISED": attempt.encode()}

@@ -18,6 +18,7 @@ from taskgraph.program.bytecode import instructions_of
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
 SEE_ALL = frozenset({"locals", "vars", "dir", "eval", "exec"})
 """Names of functions that see all local variables of their caller."""
+_OF_MODULE = ("LOAD_NAME", "STORE_NAME", "DELETE_NAME")
 _ALWAYS_JUMP = ("JUMP_FORWARD", "JUMP_BACKWARD")
 
 
@@ -34,7 +35,8 @@ def live_after(code: CodeType, offset: int) -> frozenset[str]:
     """
     instructions, follow = _flow(code)
     if _sees_all(instructions):
-        return frozenset(code.co_varnames + code.co_cellvars + code.co_freevars)
+        own = code.co_varnames + code.co_cellvars + code.co_freevars
+        return frozenset(own if code.co_flags & inspect.CO_OPTIMIZED else code.co_names)
     reads, writes = zip(*map(_accesses, instructions), strict=True)
     live: list[frozenset[str]] = [frozenset()] * len(instructions)
     changed = True
@@ -50,7 +52,11 @@ def live_after(code: CodeType, offset: int) -> frozenset[str]:
 
 def _sees_all(instructions: list[dis.Instruction]) -> bool:
     """Return whether a function may read its variables by their names."""
-    return any(one.opname == "LOAD_GLOBAL" and one.argval in SEE_ALL for one in instructions)
+    return any(
+        (one.opname == "LOAD_GLOBAL" and one.argval in SEE_ALL)
+        or (one.opname == "LOAD_NAME" and one.argval in (*SEE_ALL, "globals"))
+        for one in instructions
+    )
 
 
 @lru_cache(256)
@@ -149,7 +155,7 @@ def _flow(code: CodeType) -> tuple[list[dis.Instruction], list[set[int]]]:
 def _accesses(instruction: dis.Instruction) -> tuple[frozenset[str], frozenset[str]]:
     """Return the local variables that an instruction reads, and those that it assigns."""
     name, value = instruction.opname, instruction.argval
-    if "_FAST" not in name and "_DEREF" not in name and "_CLOSURE" not in name:
+    if "_FAST" not in name and "_DEREF" not in name and "_CLOSURE" not in name and name not in _OF_MODULE:
         return frozenset(), frozenset()
     if name.startswith("STORE"):
         return frozenset(), frozenset({value})
@@ -281,7 +287,7 @@ def _depths(code: CodeType) -> dict[int, int]:
 @lru_cache(256)
 def is_loop(code: CodeType, offset: int) -> bool:
     """Return whether a ``for`` loop asks for its iterator at `offset`."""
-    if code.co_flags & _ASYNCHRONOUS or code.co_name.startswith("<"):
+    if code.co_flags & _ASYNCHRONOUS or (code.co_name.startswith("<") and code.co_name != "<module>"):
         return False
     here = [one.opname for one in instructions_of(code) if one.offset >= offset and one.opname != "EXTENDED_ARG"]
     return here[:2] == ["GET_ITER", "FOR_ITER"]

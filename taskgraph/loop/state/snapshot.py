@@ -140,7 +140,7 @@ class LoopState:
     ) -> None:
         load_adapters()
         look_at_names()
-        self._frames = list(_up_to(frame, top.__code__))
+        self._frames = self._frames_of(frame, top)
         self._task = task
         self._private = private
         self._found: dict[str, tuple[Any, Kind]] = {}
@@ -165,7 +165,7 @@ class LoopState:
         tensors = {path: one for path, one in self._found.items() if one[1].is_tensor}
         self._hooks = _FirstHooks(private.tensors | tensors)
         inside = [value for value, _ in self._found.values()]
-        self.outside = Outside(top, self._frames, (type(task),), inside, modules, private)
+        self.outside = self._outside_of(top, inside, modules)
         self.outside.begin()
         inner = cached_functions({path: value for path, (value, _) in self._found.items()}, {})
         self._inner_cached = {path: one for path, one in inner.items() if uses_variables_around(one)}
@@ -176,6 +176,14 @@ class LoopState:
             for path, (value, kind) in self._found.items()
             if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
         }
+
+    def _frames_of(self, frame: types.FrameType, top: types.FunctionType) -> list[types.FrameType]:
+        """Return the frames whose variables belong to the state, the innermost one first."""
+        return list(_up_to(frame, top.__code__))
+
+    def _outside_of(self, top: types.FunctionType, inside: list[object], modules: list[types.ModuleType]) -> Outside:
+        """Return what the program uses beyond these frames."""
+        return Outside(top, self._frames, (type(self._task),), inside, modules, self._private)
 
     @property
     def callers(self) -> Sequence[types.FrameType]:

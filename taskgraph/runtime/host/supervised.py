@@ -17,7 +17,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from taskgraph.backends.files import read_process, write_atomically, write_process
@@ -30,7 +30,7 @@ from taskgraph.protocol.relaunch import EndedAttempt
 from taskgraph.runtime.host.directory import machine, remove_private
 from taskgraph.runtime.host.user_directory import check_private, make_in_user_directory
 
-_TEXT = re.compile(r"(\d{1,4}):([0-9a-f]{13}):(?:(\d+):)?(/.+)")
+_TEXT = re.compile(r"(\d{1,4})(\+?):([0-9a-f]{13}):(?:(\d+):)?(/.+)")
 _DIGITS = 13
 
 
@@ -48,12 +48,15 @@ class SupervisedAttempt:
         The directory that the supervisor reads, on its own machine.
     job
         The number of the job, from 0.
+    has_state
+        Whether an earlier attempt has saved the state of a program with pinned tasks.
     """
 
     number: int
     supervisor_id: str
     directory: Path
     job: int = 0
+    has_state: bool = field(default=False, compare=False)
 
     @classmethod
     def decode(cls, text: str) -> SupervisedAttempt:
@@ -61,11 +64,12 @@ class SupervisedAttempt:
         match = _TEXT.fullmatch(text)
         if match is None:
             raise UsageError(f"supervised={text!r} is not for you to set: 'taskgraph run' sets this option itself")
-        return cls(int(match[1]), match[2], Path(match[4]), int(match[3] or 0))
+        return cls(int(match[1]), match[3], Path(match[5]), int(match[4] or 0), bool(match[2]))
 
     def encode(self) -> str:
         """Return the value of the option."""
-        return f"{self.number}:{self.supervisor_id}:{f'{self.job}:' if self.job else ''}{self.directory}"
+        number = f"{self.number}{'+' * self.has_state}"
+        return f"{number}:{self.supervisor_id}:{f'{self.job}:' if self.job else ''}{self.directory}"
 
     @property
     def run_id(self) -> str:
@@ -112,6 +116,14 @@ class SupervisedAttempt:
     def ended(self, ending: Ending) -> None:
         """Record how the job ended. Only the first call has an effect."""
         self._write("ended", ending.encode().decode())
+
+    def saved(self) -> None:
+        """Record that a program with pinned tasks has a state. It needs as many ranks in each later attempt."""
+        self._write("saved", "")
+
+    def lost(self, why: str) -> None:
+        """Record why all ranks of this attempt are ended, although the job is not over."""
+        self._write("lost", why)
 
     def _write(self, what: str, text: str) -> None:
         path = self._file(what)
@@ -188,7 +200,8 @@ class SupervisedAttempt:
 
     def next(self) -> SupervisedAttempt:
         """Return the next attempt."""
-        return SupervisedAttempt(self.number + 1, self.supervisor_id, self.directory)
+        has_state = self.has_state or self._file("saved").exists()
+        return SupervisedAttempt(self.number + 1, self.supervisor_id, self.directory, has_state=has_state)
 
     def latest_job(self) -> SupervisedAttempt:
         """Return this attempt for the job that the program started last."""
@@ -209,6 +222,7 @@ class SupervisedAttempt:
             job=self.job,
             boundary=self.resumed_at()[0],
             ending=self._ending(),
+            loss=self._file("lost").read_text(encoding="utf-8") if self._file("lost").exists() else "",
             survived=self._file("survived").exists(),
             program_status=max((int(status) for status in statuses if status), default=0),
             cut_off="" in statuses,

@@ -243,7 +243,7 @@ class Keeper:
             case KeeperAction.ABORT_RANKS:
                 self._rank_status.abort_all(OVER)
             case KeeperAction.START_GRACE:
-                self._grace_ends = time.monotonic() + self._spec.abort_grace_s
+                self._grace_ends = time.monotonic() + self._grace_s()
             case KeeperAction.DEMAND_EXIT:
                 self._demand_exit()
             case KeeperAction.KILL_RANKS:
@@ -258,6 +258,12 @@ class Keeper:
                 self._clean_up()
             case KeeperAction.HAND_BACK:
                 self._relaunch_wait.hand_back()
+
+    def _grace_s(self) -> float:
+        if self._spec.placement != "pinned" or self._ending is None:
+            return self._spec.abort_grace_s
+        is_supervised = self._spec.supervised is not None
+        return keeper_phases.grace_of_pinned_s(self._ending, self._spec.abort_grace_s, is_supervised=is_supervised)
 
     def _report_launcher(self) -> None:
         if self._sidecar is not None and self._spec.supervised is None:
@@ -348,6 +354,8 @@ class Keeper:
 
     def _on_end(self, ending: Ending) -> None:
         """Receive the end of the job; called in the sidecar's thread."""
+        if self._spec.attempt is not None and ending.lost and self._spec.placement == "pinned":
+            self._spec.attempt.lost(ending.describe())
         self._ended_at, self._ending = time.monotonic(), ending
         if self._spec.attempt is not None and not ending.lost:
             self._spec.attempt.ended(ending)

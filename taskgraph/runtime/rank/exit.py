@@ -99,19 +99,10 @@ class _Exit:
         self.without_mpi = False
         self._pid = os.getpid()
         if detect(os.environ) is not None:
-            system_exit.note()
-            sys.exit = _exit_noted  # now: `sys.exit(main())` reads the name before it calls `main`
+            note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
             if "TASKGRAPH_SUPERVISED" in os.environ:  # MPICH's launcher passes on what the supervisor has blocked
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-
-    def _status_of_program(self) -> int:
-        if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program
-            return 1
-        argument = system_exit.argument()
-        if argument is None:
-            return 0
-        return argument & 0xFF if isinstance(argument, int) else 1
 
     def tell(self, status: int) -> None:
         """Tell the supervisor, if there is one, with which status the program ends."""
@@ -120,7 +111,7 @@ class _Exit:
 
     def leave(self) -> None:
         """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
-        status = self.status or self._status_of_program()
+        status = self.status or status_of_program()
         self.tell(status)
         if self.without_mpi and os.getpid() == self._pid:
             remove_own_segments(os.environ)
@@ -129,6 +120,22 @@ class _Exit:
             time.sleep(READ_S)
             exit_now(status)
         finalize_if_asked()
+
+
+def note_exit_status() -> None:
+    """Note from now on with which status the program exits, for `status_of_program`."""
+    system_exit.note()
+    sys.exit = _exit_noted
+
+
+def status_of_program() -> int:
+    """Return the status with which the program has ended. Only exit handlers call this."""
+    if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program
+        return 1
+    argument = system_exit.argument()
+    if argument is None:
+        return 0
+    return argument & 0xFF if isinstance(argument, int) else 1
 
 
 def _exit_noted(status: Any = None, /) -> NoReturn:

@@ -44,6 +44,7 @@ from taskgraph.runtime.rank.error_ending import ending_of_error
 from taskgraph.runtime.rank.exit import end_all_ranks, exit_through_mpi, exit_without_mpi, final_barrier, tell_at_exit
 from taskgraph.runtime.rank.observer import Observer
 from taskgraph.runtime.start.etcd import find_etcd
+from taskgraph.runtime.start.handover import hand_over
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.runtime.start.site import ROOT, Site, StartFailed, lost_ranks, meet, together
@@ -172,7 +173,13 @@ def _run(
             together(communicator, partial(compare, communicator.allgather))
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
-        decision = begin(communicator, config, site, coordinator, resume_point.decision, resume_point.newest)
+        decision = resume_point.decision
+        if config.placement == "pinned":
+            decision, handed_over = hand_over(communicator, decision, directory)
+            definition = replace(definition, handed_over=handed_over)
+        if definition.joined is not None:
+            definition.joined(communicator, site.local, directory.path)
+        decision = begin(communicator, config, site, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
@@ -184,8 +191,7 @@ def _run(
             worker, control = _worker(
                 definition, observer, communicator, site, decision, background, shared, files, gate
             )
-            returns_result = definition.returns_result
-            return _work(worker, control, background, site, directory, communicator, returns_result=returns_result)
+            return _work(worker, control, background, site, directory, communicator, definition)
 
 
 def _join(job: str, site: Site, access: EtcdAccess) -> EtcdCoordinator:
@@ -266,10 +272,11 @@ def _work(
     site: Site,
     directory: HostDir,
     communicator: Intracomm,
-    *,
-    returns_result: bool,
+    definition: JobDefinition,
 ) -> int:
     """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
+    is_pinned = definition.config.placement == "pinned"  # its program has ended with the job
+    returns_result = definition.returns_result and not is_pinned
     try:
         ending = Ending(status=worker.run())
     except JobEnded as ended:
@@ -282,7 +289,7 @@ def _work(
     trace.reached("end", ending)
     survived = bool(failures_before(worker.generation)) or background.has_lost
     if not ending.lost:
-        has_result = not returns_result or background.has_result
+        has_result = not is_pinned and (not returns_result or background.has_result)
         _record_end(ending, site, directory, survived=survived, has_result=has_result)
     if ending.message or survived:
         return exit_without_mpi(ending.status)

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +18,7 @@ from taskgraph._native.repeats import QuickContext, compose
 from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.program.context import Context, EndMaker
 from taskgraph.program.framework import Framework, Saved
 from taskgraph.program.on_commit import CommitCalls
@@ -43,6 +44,13 @@ Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
 
 
+class HandedOver(NamedTuple):
+    """A snapshot without arrays: its parts, and the epoch up to which ``committed`` had been called."""
+
+    parts: Sequence[bytearray]
+    committed_called: Epoch
+
+
 @dataclass(frozen=True, slots=True)
 class JobDefinition:
     """The configuration made by the driver. It is the same on every rank.
@@ -59,6 +67,11 @@ class JobDefinition:
         summaries of the tasks of this rank, and a function that gathers a value from all ranks.
     locate
         Says where the job is at a boundary, for messages.
+    joined
+        Called on each rank before the first epoch, with the communicator of all ranks, the ranks of this host, and the
+        directory of this host.
+    handed_over
+        The snapshots that other hosts have sent for the pinned tasks of this rank.
     """
 
     config: Config
@@ -68,6 +81,8 @@ class JobDefinition:
     compare: Callable[[Intracomm], None] | None = None
     resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
     locate: Locate = epoch_at
+    joined: Callable[[Intracomm, Sequence[Rank], Path], None] | None = None
+    handed_over: Mapping[TaskId, HandedOver] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -257,6 +272,9 @@ class Replicas:
                 self._runner.caller = task
                 committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
                 self._runner.caller = None
+            elif (handed := self._definition.handed_over.get(task)) is not None:
+                replica.load(handed.parts, 0, from_file=False)
+                committed_called[task] = handed.committed_called
             self._promote(replica, restore.boundary, generation)
         for task in restore.backups:
             known = before.get(task)

@@ -26,6 +26,8 @@ class RankMessenger(MessageRouter):
     ----------
     needs_boundary
         Returns True if the next boundary shall come soon.
+    is_behind
+        Returns True if a backup has not acknowledged the newest snapshot of this rank.
     first_tasks
         The first task of each rank that has tasks, ascending.
     last_tasks
@@ -47,6 +49,7 @@ class RankMessenger(MessageRouter):
         self._runner = runner
         self._transport = transport
         self.needs_boundary = needs_boundary
+        self.is_behind: Callable[[], bool] = lambda: False
         self._route: Callable[[TaskId], Port | None] = lambda task: None
         self._shared: dict[object, Any] = {}
         self.first_tasks: tuple[TaskId, ...] = ()

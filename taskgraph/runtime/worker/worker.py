@@ -95,6 +95,7 @@ class Worker:
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
+        self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         self._replicas = Replicas(definition, self._runner, ChannelEnds(self._runner, self._messenger))
         self._composing = Composing(rank, self._replicas, self._runner, self._transport)
         self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()

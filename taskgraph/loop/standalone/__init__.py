@@ -1,0 +1,1 @@
+"""`taskgraph.steps`: one line protects a program that has its own communicators."""

@@ -1,0 +1,103 @@
+"""What a loop over `taskgraph.steps` yields, and how it finds its place among these items again."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Sized
+from contextlib import suppress
+from typing import Any
+
+from taskgraph.errors import UsageError
+from taskgraph.loop.state import random_state
+from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.pickling import dumps, loads
+from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
+from taskgraph.loop.state.walk import Unkeepable, reach
+
+
+class Items:
+    """The items of one run of a loop. This class is for those that are drawn again, up to the saved step.
+
+    Attributes
+    ----------
+    length
+        Their number, or None if that is not known.
+    can_go_on
+        Whether a later run may add items to a loop that has ended.
+    """
+
+    can_go_on = False
+
+    def __init__(self, source: Iterable[Any]) -> None:
+        self._source = source
+        self._start = b""
+        self.length: int | None = None
+        if isinstance(source, Sized):
+            with suppress(TypeError):  # a loader has no length if its data set has none
+                self.length = len(source)
+
+    def begin(self) -> Iterator[Any]:
+        """Return all items."""
+        generators = {path: kind.content(one) for path, one, kind in self._generators()}
+        self._start = dumps((random_state.take(), generators))
+        return iter(self._source)
+
+    def place(self) -> bytes:
+        """Return what `resume` needs, apart from the number of the step."""
+        return self._start
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        """Return the items from a step on. This may draw random numbers, so restore the state afterwards."""
+        of_process, generators = loads(place)
+        random_state.restore(of_process)
+        for path, one, kind in self._generators():
+            if path in generators:
+                kind.fill(one, generators[path])
+        self._start, items = place, iter(self._source)
+        if (drawn := sum(1 for _ in itertools.islice(items, step))) < step:
+            raise UsageError(f"the loop was at step {step}, and has only {drawn} items now")
+        return items
+
+    def _generators(self) -> Iterator[tuple[str, Any, Kind]]:
+        with suppress(Unkeepable):  # such as a data set with an open file
+            for path, one, kind in reach({"items": self._source}):
+                if kind in (GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR):
+                    yield path, one, kind
+
+
+class _Indexed(Items):
+    """Numbers, or the items of a list."""
+
+    can_go_on = True
+
+    def begin(self) -> Iterator[Any]:
+        return iter(self._source)
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        source = self._source
+        return iter(source[step:]) if isinstance(source, range) else itertools.islice(source, step, None)
+
+
+class _Stateful(Items):
+    """Items of an object with `state_dict` and `load_state_dict`, such as torchdata's `StatefulDataLoader`."""
+
+    _source: Any
+
+    def begin(self) -> Iterator[Any]:
+        return iter(self._source)
+
+    def place(self) -> bytes:
+        return dumps(self._source.state_dict())
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        self._source.load_state_dict(loads(place))
+        return iter(self._source)
+
+
+def items_of(source: Iterable[Any] | None) -> Items:
+    """Return the items for a run of a loop. None: all numbers from 0 on."""
+    if source is None:
+        return _Indexed(itertools.count())
+    if type(source) in (range, list, tuple):
+        return _Indexed(source)
+    return _Stateful(source) if hasattr(source, "state_dict") and hasattr(source, "load_state_dict") else Items(source)

@@ -1,0 +1,43 @@
+"""Decide before which steps the ranks meet, and when they take a boundary. All ranks compute the same.
+
+The program's messages are invisible, so nobody can ask who waits for whom. Instead the ranks agree at each meeting on
+the step before which they meet again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+MEETING_S = 0.5
+"""The time between two meetings where steps are short. A signal waits so long."""
+GROWTH = 4
+"""The number of steps between two meetings grows at most by this factor: the first steps may be the fastest."""
+WORK_PER_COST = 100
+"""The program runs so many times as long as the last boundary has taken, before the next one."""
+
+
+@dataclass(slots=True)
+class Stride:
+    """The steps of a loop between two meetings.
+
+    Attributes
+    ----------
+    steps, left
+        Their number, and how many of them are still to come.
+    began
+        When the first of them began, by `time.monotonic`.
+    """
+
+    began: float
+    steps: int = 1
+    left: int = 1
+
+    def next(self, took_s: float, now: float) -> None:
+        """Begin the next stride, given how long this one has taken on the slowest rank."""
+        self.steps = max(1, min(GROWTH * self.steps, int(self.steps * MEETING_S / max(took_s, 1e-9))))
+        self.left, self.began = self.steps, now
+
+
+def pays(worked_s: float, cost_s: float) -> bool:
+    """Return whether a boundary is due, given the time since the last one, and how long that has taken."""
+    return worked_s >= WORK_PER_COST * cost_s

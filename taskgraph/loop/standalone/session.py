@@ -1,0 +1,295 @@
+"""The protection of this process, from its first loop over `taskgraph.steps` to its exit."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+import traceback
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NoReturn, Protocol
+
+from taskgraph._native.steps import Count
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.loop.mark import Mark
+from taskgraph.loop.provenance import Edit, Provenance
+from taskgraph.loop.standalone import pace
+from taskgraph.loop.standalone.engine import Backup, Engine, JobOver
+from taskgraph.loop.standalone.files import WrittenFiles
+from taskgraph.loop.standalone.job import PinnedJob, attempt_of
+from taskgraph.loop.standalone.meetings import Meetings
+from taskgraph.loop.state.packed import Large, Places
+from taskgraph.loop.task_state import TaskState, from_snapshot, to_snapshot
+from taskgraph.report import Position
+from taskgraph.runtime.rank.exit import status_of_program
+
+DEATH_S = 0.5
+"""So long a rank that has failed waits for the news that another one on its host has died first, in seconds."""
+MOST_POSITIONS = 1000
+
+log = logging.getLogger(__name__)
+
+
+class Running(Protocol):
+    """A loop that runs."""
+
+    count: Count
+
+
+class Session:
+    """The job of this process, and the way from the start of the program to its current step.
+
+    Attributes
+    ----------
+    job, files, meetings
+        The job, the files that the program writes, and its meetings with other ranks.
+    loops
+        The loops that run, the outermost one first.
+    marks
+        A mark for each loop on the way. None: after a failure this loop runs again from its start.
+    saved
+        The state to resume from, until the program has reached its step. Then None.
+    has_resumed
+        Whether there was such a state.
+    edit
+        How this run differs from the one that wrote this state to a checkpoint. None: it comes from no checkpoint.
+    strides
+        For each loop within others: the number of its steps between two meetings, and how many of them are left.
+    steps_before
+        The number of steps that the outermost loops have done.
+    refusal
+        Why the state at the end of the last loop cannot be kept. A further loop needs it.
+    """
+
+    def __init__(self, job: PinnedJob, function: types.FunctionType, files: WrittenFiles) -> None:
+        self.job, self.files = job, files
+        self.loops: list[Running] = []
+        self.marks: list[Mark | None] = []
+        self.saved: TaskState | None = None
+        self.has_resumed = False
+        self.edit: Edit | None = None
+        self.strides: dict[object, pace.Stride] = {}
+        self.steps_before = 0
+        self.refusal: UsageError | None = None
+        self._engine = _Watched(job.start, self._save, self._load)
+        self._engine.session = self
+        self.meetings = Meetings(self._engine)
+        self._provenance = None if job.config.checkpoint is None else Provenance(function, (), job.config)
+        self._origin: dict[str, Any] = {}
+        self._state = TaskState((None, None, None))
+        self._at_end: TaskState | None = None
+        self._places = Places()
+        self._positions: dict[Epoch, str] = {}
+        self._last = Count()
+        self._has_calls = False
+        self._cost_s = self._boundary_at = 0.0
+        self._warned_of: set[str] = set()
+        job.set_task_builder(lambda task: self._engine if task == self.meetings.rank else Backup())
+        job.position = self._position
+        resumes = None if self._provenance is None else self._provenance.compare
+        job.hooks = {"joined": self.meetings.join, "resumes": resumes, "locate": self._locate}
+
+    # ---- for the loops ----
+
+    def start(self) -> None:
+        """Start the job, and find the state to resume from."""
+        if self._provenance is not None:
+            self._origin = self._provenance.describe(()) | {"in_flight_at_start": 0}
+        self.files.begin_loop()  # before the engine opens files of its own
+        with self._in_engine():
+            self._engine.next_epoch()
+
+    def meet(self, place: str, took_s: float, *, needs_boundary: bool = False) -> tuple[float, bool]:
+        """Wait for all ranks. Return the longest of their times, and whether they take a boundary now."""
+        pays = self.job.config.check is None and pace.pays(time.monotonic() - self._boundary_at, self._cost_s)
+        is_needed = needs_boundary or self._engine.ctx.messenger.needs_boundary()
+        with self._in_engine():
+            took_s, is_needed_anywhere, is_early = self.meetings.meet(place, took_s, is_needed, not pays)
+        return took_s, bool(is_needed_anywhere or not is_early)
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call of this rank may still wait for its commit."""
+        return self._has_calls
+
+    def take_boundary(self, take: Callable[[], Mark], *, is_end: bool = False) -> None:
+        """Save the program, unless a rank cannot. All ranks call this.
+
+        Parameters
+        ----------
+        take
+            Returns the mark of the current loop, or raises UsageError.
+        is_end
+            Whether the loop has ended. Then all calls that wait for a commit are made.
+        """
+        began, state = time.monotonic(), None
+        try:
+            state = self._state_at(take())
+        except UsageError as error:
+            self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
+        with self._in_engine():
+            has_failed, has_calls = self.meetings.meet("at a boundary", state is None, self._has_calls)
+            if state is not None and not has_failed:
+                self._state = state
+                self._next_epoch()
+                if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
+                    self._next_epoch()
+                self._has_calls = self._has_calls and not is_end
+        self._boundary_at = time.monotonic()
+        self._cost_s = self._boundary_at - began
+
+    def _next_epoch(self) -> None:
+        self._positions[self._engine.epoch + 1] = str(self._count)
+        if len(self._positions) > MOST_POSITIONS:
+            del self._positions[next(iter(self._positions))]
+        self._engine.next_epoch()
+        self.meetings.meet("behind a boundary")  # at a stop no rank may enter a step, and wait there for the others
+        if self._engine.epoch == 1 and (attempt := attempt_of(self.job.config)) is not None:
+            attempt.saved()
+
+    def _state_at(self, mark: Mark) -> TaskState:
+        return TaskState(
+            first_random=(None, None, None),
+            marks=tuple(self.marks[:-1]),  # type: ignore[arg-type]
+            next_step=mark,
+            position=(self._count.step, self._count.steps, self._count.label),
+            earlier_steps=self.steps_before,
+            time=time.time_ns(),
+            origin=self._origin | ({} if self._provenance is None else {"written": self._provenance.written()}),
+            files=self.files.take(),
+        )
+
+    def note_end(self, mark: Mark | None) -> None:
+        """Keep the state at the end of an outermost loop. With a mark, a later run may give the loop more steps."""
+        self._last = self._count
+        self._at_end = None
+        if mark is not None and self._provenance is not None:
+            self._at_end = self._state_at(mark)._replace(origin={**self._origin, "in_flight_at_end": 0})
+
+    def arrive(self) -> None:
+        """Note that the program has reached the step of the saved state."""
+        assert self.saved is not None
+        self.files.restore(self.saved.files, only_changed=self.edit is not None and self.edit.is_edited)
+        self.steps_before, self.saved = self.saved.earlier_steps, None
+        if self.meetings.rank == 0:
+            where = ", ".join(str(loop.count) for loop in self.loops)
+            print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
+
+    def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
+        """Call a function when the current step can no longer be undone, unless an earlier run has asked for that."""
+        if self._engine.is_over:
+            function(*arguments, **keywords)
+        elif self.saved is None:
+            self._engine.ctx.on_commit(function, *arguments, **keywords)
+            self._has_calls = True
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """Log a warning, unless there was one on this subject."""
+        if subject not in self._warned_of:
+            self._warned_of.add(subject)
+            log.warning("%s", text)
+
+    @contextmanager
+    def _in_engine(self) -> Iterator[None]:
+        """End the program if the job ends within this context."""
+        try:
+            yield
+        except JobOver as over:
+            if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
+                self.files.restore(self.saved.files, only_changed=False)
+            raise SystemExit(over.status) from None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the job has ended."""
+        return self._engine.is_over
+
+    @property
+    def _has_hosts(self) -> bool:
+        return len(set(self._engine.ctx.messenger.hosts)) > 1
+
+    # ---- the exit ----
+
+    def finish(self) -> None:
+        """End the job, since the program has ended."""
+        if self.is_over or self._engine.epoch < 0:
+            return
+        with suppress(JobOver, _Failed):
+            if status := status_of_program():
+                self._engine.call(partial(self._fail, status))
+            if self.saved is not None:
+                self._engine.call(partial(_raise, UsageError(_ENDED_EARLY)))
+            files = self.files.take()
+            self.meetings.meet("at the end of the program")
+            self._state = self._state._replace(
+                has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
+            )
+            self._engine.call(self._engine.ctx.shutdown)
+            self._engine.next_epoch()
+
+    def _fail(self, status: int) -> NoReturn:
+        """End the job with the error of the program, unless that only follows from the death of another rank."""
+        if self.job.config.num_tasks > 1:
+            until = time.monotonic() + (self.job.config.lease_s + 1 if self._has_hosts else DEATH_S)
+            self._engine.wait(lambda: time.monotonic() > until)
+        error = getattr(sys, "last_value", None)
+        if error is None and self.job.config.num_tasks > 1:
+            raise SystemExit(status)
+        raise _Failed(f"the program has ended with {type(error).__name__} in {self._count}")
+
+    # ---- for the engine ----
+
+    def _save(self) -> list[Large]:
+        return to_snapshot(self._state, self._places)
+
+    def _load(self, parts: Sequence[bytearray], from_file: bool) -> None:
+        state = from_snapshot(parts)
+        self.edit = state.edit
+        if from_file and self._provenance is not None:
+            self.edit = self._provenance.edit_of(self.meetings.rank, state.time)
+            state = state.at_end if self.edit.is_extended and state.at_end is not None else state
+        self._state = state._replace(edit=self.edit)
+        self.saved = state if state.next_step is not None or state.has_returned else None
+        self.has_resumed = self.saved is not None
+
+    @property
+    def _count(self) -> Count:
+        return self.loops[0].count if self.loops else self._last
+
+    def _position(self) -> Position:
+        return Position("step", self._count.step, self._count.steps or None, self._count.label)
+
+    def _locate(self, boundary: Epoch) -> str | None:
+        return self._positions.get(boundary, "the last saved step") if boundary else None
+
+
+class _Watched(Engine):
+    """Tells the stall watch what the program does (`taskgraph.program.task_messenger.RunsLoops`)."""
+
+    session: Session
+
+    def steps_of_rank(self) -> int:
+        return self.session.meetings.counter[0]
+
+    def describe_rank(self, running: TaskId | None) -> str:
+        frame = self._program.gr_frame or sys._current_frames()[self._thread]
+        doing = "waits for the other ranks" if self._program.gr_frame else "computes"
+        return f"task {self.session.meetings.rank} {doing}\n{''.join(traceback.format_stack(frame))}".rstrip()
+
+
+class _Failed(TaskgraphError):
+    """The program has ended with an error, which Python has printed."""
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
+
+
+_ENDED_EARLY = (
+    "the program has ended before it reached the loop in which it was: the code before a loop runs again after a "
+    "failure, and must do the same, although files that the loop has written exist now"
+)
