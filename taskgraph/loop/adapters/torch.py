@@ -19,9 +19,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, libraries, option
+from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, adapt_for_steps, libraries, option
 from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kind import Hooks, Kind, Memory, Parts, Reduced
+from taskgraph.loop.state.kinds import HANDLE
 from taskgraph.loop.state.random_state import StatefulGenerator
 from taskgraph.loop.state.views import address_of, base_of
 from taskgraph.loop.state.whole import reduce_by_attributes
@@ -312,16 +313,19 @@ class _DefaultType(Kind):
 
 
 class _Random:
-    """The default generator, and the id of the next hook. A restarted function finds its hooks by their ids."""
+    """The default generators of CPU and GPU, and the id of the next hook, by which a restarted function finds it."""
 
     def objects(self) -> dict[str, object]:
         return {"torch.default_generator": torch.default_generator}
 
     def take(self) -> Any:
-        return torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+        of_device = [torch.cuda.get_rng_state().numpy().tobytes()] if torch.cuda.is_initialized() else []
+        return torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id, *of_device
 
     def restore(self, state: Any) -> None:
-        numbers, torch.utils.hooks.RemovableHandle.next_id = state or (None, 0)
+        numbers, torch.utils.hooks.RemovableHandle.next_id, *of_device = state or (None, 0)
+        for one in of_device:
+            torch.cuda.set_rng_state(torch.frombuffer(bytearray(one), dtype=torch.uint8))
         if numbers is not None:
             torch.set_rng_state(torch.frombuffer(bytearray(numbers), dtype=torch.uint8))
 
@@ -331,6 +335,15 @@ class _Random:
     def seeded(self, seed: int) -> Any:
         state = torch.Generator().manual_seed(seed).get_state()
         return state.numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+
+
+class _Wrapper(Kind):
+    """`DistributedDataParallel`. All but its module is made again."""
+
+    is_fixed = True
+
+    def parts(self, value: Any) -> Parts:
+        return [(".module", value.module)]
 
 
 def _digest(tensor: Any) -> int:
@@ -365,6 +378,12 @@ adapt(
     Adapter(reduce=lambda batches, _: (type(batches).__new__, (type(batches),), vars(batches))),
 )
 adapt("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", Adapter(refuse=lambda _: _WITH_WORKERS))
+
+adapt_for_steps(
+    "torch.nn.parallel.DistributedDataParallel",
+    Adapter(_Wrapper(), named_state=lambda wrapper: _state_of_module(wrapper.module)),
+)
+adapt_for_steps(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), HANDLE)
 
 libraries.generators["torch"] = _Random()
 libraries.shared_memory.append(Storages)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
+import logging
 import operator
 import os
 import sys
@@ -16,16 +17,20 @@ from taskgraph.backends.mpi_finalize import is_job_running
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import name_of_loop
 from taskgraph.loop.loop_frame import loop_frame
-from taskgraph.loop.standalone.files import WrittenFiles
+from taskgraph.loop.sandbox.audit import listeners
+from taskgraph.loop.sandbox.written_files import WrittenFiles
 from taskgraph.loop.standalone.items import items_of
 from taskgraph.loop.standalone.job import PinnedJob, number_of_ranks, will_resume
 from taskgraph.loop.standalone.loop import Loop
 from taskgraph.loop.standalone.session import Session
 from taskgraph.loop.standalone.variables import function_in
+from taskgraph.loop.state.adapter import begin_steps
 from taskgraph.loop.state.origin import add_package_of
 from taskgraph.runtime.rank.exit import note_exit_status
 
 T = TypeVar("T")
+
+log = logging.getLogger(__name__)
 
 
 class _Process:
@@ -62,8 +67,16 @@ class _Process:
                 f"tg.resuming() has looked for the job and the checkpoint {self.asked[0]}, and tg.steps has "
                 f"{(job.config.name, job.config.checkpoint)}: give both the same name= and checkpoint="
             )
+        self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
             will_resume(job.config)
+            for file in [one for one in self.files.of_libraries if not one.is_log]:
+                log.warning(
+                    "%s stays open across steps, and taskgraph cannot restore it. After a failure the code before the "
+                    "loop runs again: open it with 'a' if tg.resuming() else 'w'",
+                    file.path,
+                )
+        begin_steps()
         note_exit_status()
         session, pid = Session(job, function_in(frame), self.files), os.getpid()
         self.session, self.options = session, options
@@ -80,7 +93,7 @@ class _Process:
 
 
 _process = _Process()
-sys.addaudithook(_process.files.hear)
+listeners.append(_process.files.hear)
 atexit.register(_process.make_calls)
 
 

@@ -26,14 +26,11 @@ from taskgraph.loop.standalone.pace import Stride
 from taskgraph.loop.standalone.session import Session
 from taskgraph.loop.standalone.variables import Variables
 from taskgraph.loop.state import random_state
-from taskgraph.loop.state.walk import INSTEAD, Unkeepable
+from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.runtime.checkpoints.check import Sample
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
-_WAYS_ON = (
-    "If the code before the loop makes it and no step changes it, name its variable in scratch=[...], or pass it to "
-    "tg.scratch. Else say how to save it by tg.register, or list all that has to be saved in keep=[...]"
-)
+_KEEP = "Or list all that has to be saved, in keep=[...]"
 
 
 class Loop:
@@ -258,9 +255,8 @@ class Loop:
         try:
             yield
         except Unkeepable as error:
-            raise UsageError(
-                f"the loop over tg.steps in line {self._line}: {str(error).replace(INSTEAD, _WAYS_ON)}"
-            ) from None
+            more = f". {_KEEP}" if isinstance(error, Refused) and self._keep is None else ""
+            raise UsageError(f"the loop over tg.steps in line {self._line}: {error}{more}") from None
 
     # ---- for `taskgraph check` ----
 

@@ -19,7 +19,7 @@ from taskgraph.loop.mark import Mark
 from taskgraph.loop.provenance import Edit, Provenance
 from taskgraph.loop.standalone import pace
 from taskgraph.loop.standalone.engine import Backup, Engine, JobOver
-from taskgraph.loop.standalone.files import WrittenFiles
+from taskgraph.loop.sandbox.written_files import WrittenFiles
 from taskgraph.loop.standalone.job import PinnedJob, attempt_of
 from taskgraph.loop.standalone.meetings import Meetings
 from taskgraph.loop.state.packed import Large, Places
@@ -99,7 +99,6 @@ class Session:
         """Start the job, and find the state to resume from."""
         if self._provenance is not None:
             self._origin = self._provenance.describe(()) | {"in_flight_at_start": 0}
-        self.files.begin_loop()  # before the engine opens files of its own
         with self._in_engine():
             self._engine.next_epoch()
 
@@ -127,6 +126,7 @@ class Session:
             Whether the loop has ended. Then all calls that wait for a commit are made.
         """
         began, state = time.monotonic(), None
+        self.files.flush_libraries()
         try:
             state = self._state_at(take())
         except UsageError as error:

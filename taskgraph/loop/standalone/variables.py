@@ -18,6 +18,8 @@ from taskgraph.loop.cpython.flow import code_within, live_after
 from taskgraph.loop.process.globals import Globals
 from taskgraph.loop.process.outside import Outside
 from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.state import holdings
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, is_found_by_name
 from taskgraph.loop.state.by_name import named_in_texts
 from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_ours
@@ -126,7 +128,11 @@ class Variables(LoopState):
         return plain | {one.path: one for one in _read(self._kept)}
 
     def _variables(self) -> dict[str, object]:
-        return {path: one.value for path, one in self._slots().items()}
+        hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
+        return {path: one.value for path, one in self._slots().items()} | hidden | holdings.variables()
+
+    def _fingerprint(self, variables: Mapping[str, object]) -> dict[str, int]:
+        return super()._fingerprint({path: one for path, one in variables.items() if path not in libraries.globals})
 
     def _look_for_scratch(self) -> None:
         known = {name for frame in self._frames for name in (*frame.f_code.co_varnames, *frame.f_locals)}
@@ -177,6 +183,8 @@ class Variables(LoopState):
                 self.assign(slot, variables[slot.path])
             elif slot.path in saved.deleted and isinstance(slot.holder, dict):
                 slot.holder.pop(slot.key, None)
+        for path in libraries.globals.keys() & variables.keys():
+            libraries.globals[path].kind.fill(libraries.globals[path], variables[path])
         for slot in self._kept or ():
             if slot.parent and slot.path in variables:
                 assign(slot.holder, slot.key, variables[slot.path])

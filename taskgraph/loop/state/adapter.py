@@ -120,6 +120,14 @@ class SharedMemory(Protocol):
         """Return how to make a tensor or an array again. None: it is something else."""
 
 
+class OpenFile(NamedTuple):
+    """A file that a library holds open. `is_log`: it only grows, so it can be cut to an earlier size."""
+
+    path: str
+    flush: Callable[[], object]
+    is_log: bool = False
+
+
 Accessors = tuple[Callable[[], object], Callable[[Any], object]]
 """The functions that read and assign an option."""
 
@@ -155,6 +163,8 @@ class Libraries:
         The beginnings of the names of threads that write files for the task that runs.
     loaders
         The methods that load shared objects.
+    open_files
+        Return the files that the library holds open for writing, for `taskgraph.steps`.
     """
 
     globals: dict[str, Any] = field(default_factory=dict)
@@ -174,6 +184,7 @@ class Libraries:
     bars: list[str] = field(default_factory=list)
     pools: list[str] = field(default_factory=lambda: ["asyncio"])
     loaders: list[str] = field(default_factory=list)
+    open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
 
 
 libraries = Libraries()
@@ -193,6 +204,8 @@ def option_by_keywords(getter: str) -> Callable[[Any, Any], Accessors]:
 
 
 _rules: list[tuple[str | Callable[[type], bool], Adapter]] = []
+_rules_of_steps: list[tuple[str | Callable[[type], bool], Adapter]] = []
+_is_for_steps = False
 _of_program: dict[type | str, Adapter] = {}
 _of_packages: dict[type | str, Adapter] = {}
 _NONE = Adapter()
@@ -202,6 +215,19 @@ def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
     """Add an adapter of ours, for a class and its subclasses or for all that a function accepts. The first counts."""
     _rules.append((classes, adapter))
     forget_all()
+
+
+def adapt_for_steps(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
+    """Add an adapter that counts only for `taskgraph.steps`, where all ranks run the code before the loop for real."""
+    _rules_of_steps.append((classes, adapter))
+    _forget()
+
+
+def begin_steps() -> None:
+    """Let these adapters count from now on, before our others."""
+    global _is_for_steps
+    _is_for_steps = True
+    _forget()
 
 
 def give(cls: type | str, adapter: Adapter) -> None:
@@ -234,7 +260,7 @@ def _adapter_of(cls: type) -> Adapter:
     for table in (_of_program, _of_packages):
         for found in (adapter for base in cls.__mro__ for key, adapter in table.items() if _is(base, key)):
             return found
-    for key, adapter in _rules:
+    for key, adapter in _rules_of_steps * _is_for_steps + _rules:
         if any(_is(base, key) for base in cls.__mro__) if isinstance(key, str) else key(cls):
             return adapter
     return _NONE

@@ -34,7 +34,7 @@ import xxhash
 
 from taskgraph._native.per_type import PerType
 from taskgraph._native.sets import fill_set, layout_of
-from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, full_name, libraries
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, libraries
 from taskgraph.loop.state.added_attributes import WITH_ADDED
 from taskgraph.loop.state.attributes import (
     ATOMS,
@@ -616,6 +616,8 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     ((tuple, frozenset), TUPLE),
     (types.ModuleType, NAMES),
 )
+HANDLE = Adapter(SCRATCH, is_given=True)
+"""For objects that the code before the loop makes again, such as a communicator."""
 OBJECT, REDUCED, RECORD = _Object(), _Reduced(), _Record()
 
 

@@ -44,7 +44,7 @@ def register(
 ) -> None:
     """Say how the objects of a class, and of its subclasses, are saved and restored.
 
-    taskgraph then does not look into them, and does not refuse them. Call this before `taskgraph.run`.
+    taskgraph then does not look into them, and does not refuse them. Call this before the job starts.
 
     Parameters
     ----------
@@ -140,6 +140,12 @@ def scratch(obj: T) -> T:
         )
     mark_as_scratch(obj)
     return obj
+
+
+def in_place(name: str, save: Callable[[Any], Any], restore: Callable[[Any, Any], object]) -> Adapter:
+    """Return an adapter of ours that does what ``register(cls, save=save, restore=restore)`` does."""
+    kind, reduce = _Registered(name, save, restore), _Reduce(name, name, save, None)
+    return Adapter(kind, reduce=reduce, named_state=partial(_named_state, save), is_given=True)
 
 
 def look_at_names() -> None:

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from taskgraph.loop.state.adapter import OpenFile, libraries, load_adapters, mark_as_scratch
 from taskgraph.loop.state.origin import frame_of_program, own_work
 
 MOST_BYTES = 16 << 20
@@ -37,10 +38,13 @@ class WrittenFiles:
     ----------
     is_listening
         Whether a file that is opened now belongs to them.
+    of_libraries
+        The files that libraries hold open.
     """
 
     def __init__(self) -> None:
         self.is_listening = True
+        self.of_libraries: list[OpenFile] = []
         self._opened: dict[str, None] = {}
         self._first: dict[str, tuple[int, int] | None] = {}  # size and time when the loop began; None: it has changed
         self._streams: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -61,6 +65,10 @@ class WrittenFiles:
             for stream, path in _open_for_writing():
                 if path in self._opened or not self._has_looked:
                     self._streams[stream], self._opened[path] = path, None
+                    mark_as_scratch(stream)
+        load_adapters()
+        self.of_libraries = [one for find in libraries.open_files for one in find()]
+        self._opened.update((os.path.abspath(one.path), None) for one in self.of_libraries if one.is_log)
         self.flush()
         for path in self._opened:
             if (status := _status(path)) is not None:
@@ -73,6 +81,11 @@ class WrittenFiles:
         for stream in (*self._streams, sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
+
+    def flush_libraries(self) -> None:
+        """Do the same for the files of libraries. All ranks call this, since they may have opened one together."""
+        for file in self.of_libraries:
+            file.flush()
 
     def take(self) -> Contents:
         """Return what the files contain now."""

@@ -1,0 +1,39 @@
+"""mpi4py, for `taskgraph.steps`: its objects are made again, and an active request puts a boundary off."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskgraph.loop.state.adapter import Adapter, adapt_for_steps
+from taskgraph.loop.state.kind import Kind, Reduced
+from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.pickling import CannotCopy
+
+
+def _refuse_active(request: Any) -> None:
+    is_persistent = type(request).__name__ == "Prequest"
+    if request and not (is_persistent and request.Get_status()):
+        raise CannotCopy("a message is on its way from one step into the next: wait for this request within its step")
+
+
+class _Request(Kind):
+    is_fixed = is_given = True
+
+    def borrow(self, value: Any) -> None:
+        _refuse_active(value)
+
+    content = borrow
+
+
+def _reduce_request(request: Any, is_state: bool) -> Reduced | None:
+    _refuse_active(request)
+    return None if request else (type(request), ())
+
+
+def _is_handle(cls: type) -> bool:
+    names = {base.__name__ for base in cls.__mro__ if base.__module__ == "mpi4py.MPI"}
+    return not names.isdisjoint(("Comm", "Group", "Datatype", "Op", "Win", "File", "Info", "Errhandler", "Session"))
+
+
+adapt_for_steps("mpi4py.MPI.Request", Adapter(_Request(), reduce=_reduce_request, is_given=True))
+adapt_for_steps(_is_handle, HANDLE)
