@@ -84,7 +84,8 @@ def run(
             number, needs_all = (0, False) if attempt is None else (attempt.number, attempt.has_state)
             place = where(given(), ranks, number, needs_all=needs_all)
             start = as_under_torchrun(words, place, os.environ) if torch else words
-            line = launch_line(launcher(), place, options, start, environ, ulfm=not no_ulfm)
+            # With tg.steps ULFM saves nothing, and ranks would wait for one that dies before it reaches the loop.
+            line = launch_line(launcher(), place, options, start, environ, ulfm=not (no_ulfm or needs_all))
             return Command(line, keeps_children=keeps_children(place, options, environ), ranks=place.ranks)
 
         if dry_run:

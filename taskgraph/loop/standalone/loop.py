@@ -92,6 +92,7 @@ class Loop:
             raise
         finally:
             del session.marks[self._place + 1 :]
+            session.last = session.loops[0].count
             session.loops.remove(self)
             session.files.is_listening = not session.loops
 
@@ -228,9 +229,9 @@ class Loop:
     def _leave(self) -> None:
         """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
         self._session.marks[self._place] = None
-        self.count.step += 1
         is_break = is_left_as_at_its_end(self._frame.f_code, self._head, self._frame.f_lasti)
         if is_break and not self._session.is_over:
+            self.count.step += 1
             self._note_end(can_go_on=False)
 
     def _note_end(self, *, can_go_on: bool) -> None:

@@ -61,6 +61,8 @@ class Session:
         For each loop within others: the number of its steps between two meetings, and how many of them are left.
     steps_before
         The number of steps that the outermost loops have done.
+    last
+        How far the last outermost loop has come.
     refusal
         Why the state at the end of the last loop cannot be kept. A further loop needs it.
     """
@@ -84,7 +86,7 @@ class Session:
         self._at_end: TaskState | None = None
         self._places = Places()
         self._positions: dict[Epoch, str] = {}
-        self._last = Count()
+        self.last = Count()
         self._has_calls = False
         self._cost_s = self._boundary_at = 0.0
         self._warned_of: set[str] = set()
@@ -143,7 +145,7 @@ class Session:
         self._cost_s = self._boundary_at - began
 
     def _next_epoch(self) -> None:
-        self._positions[self._engine.epoch + 1] = str(self._count)
+        self._positions[self._engine.epoch + 1] = _where(self._count)
         if len(self._positions) > MOST_POSITIONS:
             del self._positions[next(iter(self._positions))]
         self._engine.next_epoch()
@@ -165,7 +167,6 @@ class Session:
 
     def note_end(self, mark: Mark | None) -> None:
         """Keep the state at the end of an outermost loop. With a mark, a later run may give the loop more steps."""
-        self._last = self._count
         self._at_end = None
         if mark is not None and self._provenance is not None:
             self._at_end = self._state_at(mark)._replace(origin={**self._origin, "in_flight_at_end": 0})
@@ -176,7 +177,7 @@ class Session:
         self.files.restore(self.saved.files, only_changed=self.edit is not None and self.edit.is_edited)
         self.steps_before, self.saved = self.saved.earlier_steps, None
         if self.meetings.rank == 0:
-            where = ", ".join(str(loop.count) for loop in self.loops)
+            where = ", ".join(_where(loop.count) for loop in self.loops)
             print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
 
     def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
@@ -239,7 +240,7 @@ class Session:
         error = getattr(sys, "last_value", None)
         if error is None and self.job.config.num_tasks > 1:
             raise SystemExit(status)
-        raise _Failed(f"the program has ended with {type(error).__name__} in {self._count}")
+        raise _Failed(f"the program has ended with {type(error).__name__}")
 
     # ---- for the engine ----
 
@@ -258,7 +259,7 @@ class Session:
 
     @property
     def _count(self) -> Count:
-        return self.loops[0].count if self.loops else self._last
+        return self.loops[0].count if self.loops else self.last
 
     def _position(self) -> Position:
         return Position("step", self._count.step, self._count.steps or None, self._count.label)
@@ -283,6 +284,10 @@ class _Watched(Engine):
 
 class _Failed(TaskgraphError):
     """The program has ended with an error, which Python has printed."""
+
+
+def _where(count: Count) -> str:
+    return str(count) or "the end of its loop"
 
 
 def _raise(error: Exception) -> NoReturn:

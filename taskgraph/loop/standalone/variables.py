@@ -160,6 +160,9 @@ class Variables(LoopState):
 
     # ---- what `LoopState` does for the variables of functions only ----
 
+    def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
+        return {}  # what `keep` and `scratch` leave out stays as the code before the loop has made it
+
     def entries(self) -> dict[str, Entry]:
         """Return each value of the state by its path."""
         return entries_of(self._slots().values(), self._all_paths())

@@ -542,7 +542,11 @@ class LoopState:
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
             own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
             gone = [name for name in local if name + of in saved.deleted and name not in frame.f_code.co_freevars]
-            _bind(frame, own if of else own | not_kept(frame, [*own, *gone]), gone)
+            _bind(frame, own if of else own | self._not_kept(frame, [*own, *gone]), gone)
+
+    def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
+        """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
+        return not_kept(frame, kept)
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""

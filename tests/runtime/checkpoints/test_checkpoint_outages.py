@@ -56,8 +56,8 @@ def flip(file: Path) -> None:
     file.write_bytes(data)
 
 
-def of_format_3(file: Path) -> None:
-    body = b'{"format":3}'
+def of_format_99(file: Path) -> None:
+    body = b'{"format":99}'
     file.write_bytes(body + b"\n" + hashlib.blake2b(body, digest_size=16).hexdigest().encode() + b"\n")
 
 
@@ -100,7 +100,7 @@ def test_nobody_waits_for_a_permission(tmp_path, break_reads, caplog):
         ("task-1", flip, CheckpointDamaged),
         ("task-1", Path.unlink, CheckpointDamaged),
         ("manifest", flip, CheckpointDamaged),
-        ("manifest", of_format_3, CheckpointTooNew),
+        ("manifest", of_format_99, CheckpointTooNew),
     ],
 )
 def test_only_never_starts_afresh_if_no_checkpoint_can_be_used(tmp_path, right, file, harm, error):
@@ -121,8 +121,8 @@ def test_only_never_starts_afresh_if_no_checkpoint_can_be_used(tmp_path, right, 
 
 def test_an_older_checkpoint_does_not_stand_in_for_one_of_an_unknown_format(tmp_path):
     newest = fail_in(tmp_path, 27)
-    of_format_3(*tmp_path.glob(f"*/{newest}.*/manifest"))
-    with pytest.raises(CheckpointTooNew, match="it has format 3, and this version reads formats 1 to 2"):
+    of_format_99(*tmp_path.glob(f"*/{newest}.*/manifest"))
+    with pytest.raises(CheckpointTooNew, match="it has format 99, and this version reads formats 1 to 3"):
         job(tmp_path).start()
 
 

@@ -1,0 +1,67 @@
+"""Mistakes with `tg.steps` are named, and do not hang."""
+
+from __future__ import annotations
+
+import pytest
+from tests.scripts import run, write
+
+import taskgraph as tg
+
+OF_RANKS = {
+    "other lengths": (
+        "for step in tg.steps(5 + comm.rank):\n    comm.Barrier()",
+        "with 5 steps, after 0 steps, and rank 1 is at the start of loop",
+    ),
+    "one rank breaks": (
+        "pace.GROWTH = 20\nfor step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break",
+        "rank 1 is at the end of the program, and rank 0 has gone on to more steps",
+    ),
+    "one rank has more items": (
+        "for step in tg.steps(iter(range(5 + comm.rank))):\n    pass",
+        "all ranks must make the same number of steps",
+    ),
+    "one rank exits": (
+        "for step in tg.steps(9):\n    if step == 3 and comm.rank:\n        sys.exit(7)\n    comm.Barrier()",
+        "sys.exit(7)",
+    ),
+}
+
+OF_PROGRAM = {
+    "an object": (
+        "import sqlite3\nlink = sqlite3.connect(':memory:')\nfor step in tg.steps(3):\n    say(link)",
+        ["link is an object that cannot be kept", "tg.register", "tg.scratch", "keep=["],
+    ),
+    "within tg.run": ("tg.run(lambda comm: exec('for _ in tg.steps(3): pass'))", ["within tg.run"]),
+    "enumerate": ("for i, step in enumerate(tg.steps(3)):\n    pass", ["tg.steps(enumerate(loader))"]),
+    "a slice": ("u = np.ones(3)\nfor step in tg.steps(3, keep=[u[1:]]):\n    u += 1", ["keep[0] is a ndarray"]),
+    "no such variable": ("for step in tg.steps(3, scratch=['pdi']):\n    pass", ["no variable of this name"]),
+    "two names": ("tg.resuming()\nfor step in tg.steps(3, name='b'):\n    pass", ["the same name= and checkpoint="]),
+    "torchrun": (
+        "os.environ.update(RANK='0', WORLD_SIZE='2')\nfor step in tg.steps(3):\n    pass",
+        ["taskgraph run --torch -n 2"],
+    ),
+}
+
+
+@pytest.mark.parametrize(("source", "text"), OF_RANKS.values(), ids=OF_RANKS)
+def test_ranks_that_disagree_end_the_job(tmp_path, source, text):
+    done = run(write(tmp_path, source))
+    assert done.status in (1, 7), done
+    assert text in done.stderr
+    assert "relaunch" not in done.stderr
+
+
+@pytest.mark.parametrize(("source", "texts"), OF_PROGRAM.values(), ids=OF_PROGRAM)
+def test_a_program_is_refused_before_its_first_step(tmp_path, source, texts):
+    done = run(write(tmp_path, source), ranks=None)
+    assert (done.status, done.stdout) == (1, "")
+    assert [text for text in texts if text not in done.stderr] == [], done
+
+
+@pytest.mark.parametrize(
+    ("arguments", "keywords", "text"),
+    [((1e3,), {}, r"tg.steps\(1000.0\): give the integers"), ((3,), {"scratch": [3]}, "names of variables")],
+)
+def test_wrong_arguments_are_named(arguments, keywords, text):
+    with pytest.raises(tg.UsageError, match=text):
+        tg.steps(*arguments, **keywords)

@@ -1,0 +1,174 @@
+"""A script with `tg.steps` survives deaths, and prints and writes what it does with `range`."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from tests.scripts import run, survives, write
+
+SUMS = """
+    u, total = np.arange(2000.0) + comm.rank, np.empty(2000)
+    for step in tg.steps(12):
+        comm.Allreduce(u, total)
+        u = np.sin(total) + step
+    say(comm.gather(u.sum()), step)
+"""
+
+
+def test_a_script_without_functions_keeps_its_variables_files_and_calls(tmp_path):
+    (tmp_path / "plain").mkdir(), (tmp_path / "protected").mkdir()
+    for name in ("plain", "protected"):
+        (tmp_path / name / "model.py").write_text("count = 0\ndef tick():\n    global count\n    count += 1\n")
+    source = """
+        import csv, logging, random
+        import model
+
+        class Stats:
+            calls = 0
+
+        def remember(value):
+            global last
+            Stats.calls += 1
+            history.append(last := value)
+
+        def append(line):
+            with open("calls.txt", "a") as file:
+                file.write(line)
+
+        np.random.seed(comm.rank), random.seed(comm.rank)
+        row = comm.Split(0, -comm.rank)
+        pair = MPI.DOUBLE.Create_contiguous(2).Commit()
+        u, new, history = np.zeros(1 << 18), np.zeros(1 << 18), []
+        inner = u[1:-1]
+        logging.basicConfig(filename=f"{comm.rank}.log", filemode="w", format="%(message)s")
+        table = csv.writer(held := open(f"{comm.rank}.csv", "w"))
+        with open(f"{comm.rank}.txt", "w") as file:
+            file.write("head\\n")
+        for step in tg.steps(2, 12):
+            request = row.Iallreduce(mine := u + np.random.random(), new)
+            request.Wait()
+            row.Bcast([new, 1, pair])
+            u, new = new, u
+            inner += random.random()
+            remember(float(u[5]))
+            model.tick()
+            table.writerow([step, last])
+            logging.warning("step %d", step)
+            with open(f"{comm.rank}.txt", "a") as file:
+                file.write(f"{step}\\n")
+            if comm.rank == 0:
+                tg.on_commit(append, f"{step}\\n")
+            held.flush()
+            if step in (5, 9):
+                die_once(step, rank=step // 9)
+        say(comm.gather((history, last, Stats.calls, model.count)), comm.rank or open("calls.txt").read())
+        MPI.Finalize()
+    """
+    survives(tmp_path, source, "step 3", "step 7")
+
+
+def test_loops_follow_each_other_and_lie_within_each_other(tmp_path):
+    source = """
+        class Solver:
+            def __init__(self):
+                self.rng, self.x = np.random.default_rng(comm.rank), 0.0
+
+            def batches(self):
+                yield from self.rng.permutation(4)
+
+            def relax(self, epoch):
+                for batch in tg.steps(self.batches()):
+                    self.x = comm.allreduce(self.x / 3 + batch * self.rng.random())
+                    self.seen += 1
+                    if (epoch, self.seen) == (2, 3):
+                        die_once("inner")
+
+        def main():
+            solver, residual = Solver(), 1.0
+            for _ in tg.steps():
+                residual /= 2
+                if residual < 0.01:
+                    break
+            for epoch in tg.steps(4):
+                solver.seen = 0
+                for _ in tg.steps(2):
+                    solver.x += residual
+                solver.relax(epoch)
+            die_once("behind")
+            say(comm.gather(solver.x), residual)
+
+        main()
+    """
+    survives(tmp_path, source, "step 2, step 2", "the end of its loop")
+
+
+def test_the_snapshots_of_a_lost_host_come_from_its_backup(tmp_path):
+    options = {"ranks": 4, "ranks_per_host": 2, "backups": 1, "lease_s": 2, "faults": "kill-host rank=2 step=7"}
+    survives(tmp_path, SUMS, "step 7", **options)
+
+
+def test_it_survives_without_ulfm(tmp_path):
+    survives(tmp_path, SUMS, "step 7", flags=["--no-ulfm"], faults="kill rank=0 step=7")
+
+
+def test_with_keep_only_these_objects_and_the_numbers_are_saved(tmp_path):
+    source = """
+        import socket
+
+        class Solver:
+            def __init__(self):
+                self.state, self.link = np.ones(5), socket.socket()
+
+        solver, u, other, time_ = Solver(), np.zeros(5), np.zeros(5), 0.0
+        for step in tg.steps(8, keep=[u, solver.state]):
+            other[:] = u + comm.allreduce(solver.state) + (solver.link.fileno() < 0)
+            u, other = other, u
+            solver.state = solver.state + u
+            time_ += 0.1
+            if step == 5:
+                die_once()
+        say(u, solver.state, time_)
+        solver.link.close()
+    """
+    survives(tmp_path, source, "step 5")
+
+
+def test_the_saved_values_count_unless_they_are_scratch(tmp_path):
+    source = """
+        weights, pid, own = np.random.random(1 << 18), os.getpid(), os.getpid()
+        say("resuming", tg.resuming(), weights.sum())
+        for step in tg.steps(4, scratch=["own"]):
+            if step == 2:
+                die_once()
+        say(weights.sum(), pid == os.getpid(), own == os.getpid())
+    """
+    done = run(write(tmp_path, source))
+    first, second, last = (line.split() for line in done.stdout.splitlines())
+    assert (first[1], second[1], last) == ("False", "True", [first[2], "False", "True"])
+    assert re.search(r"the saved ones count: pid is \d+, not \d+\. Name a variable in scratch", done.stderr)
+
+
+def test_an_active_request_puts_the_boundary_off(tmp_path):
+    source = """
+        mine, total, request = np.ones(1), np.zeros(1), MPI.REQUEST_NULL
+        for step in tg.steps(8):
+            request.Wait()
+            mine += total
+            if step in (3, 4):
+                request = comm.Iallreduce(mine, total)
+            if step == 5:
+                die_once()
+        say(mine)
+    """
+    done = survives(tmp_path, source, "step 3")
+    assert re.search(r"cannot be saved now.*request is .* a message is on its way", done.stderr)
+
+
+@pytest.mark.parametrize("phase", ["commit.exiting", "snapshot.complete"])
+def test_a_death_within_the_engine_is_survived(tmp_path, phase):
+    step = "" if phase == "commit.exiting" else "step=5"
+    plain = run(write(tmp_path, SUMS), env={"PLAIN": ""})
+    done = run(write(tmp_path, SUMS), faults=f"kill rank=1 {step or 'step=11'} phase={phase}")
+    assert (done.status, done.stdout) == (0, plain.stdout), done
+    assert "fault injected" in done.stderr

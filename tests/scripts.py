@@ -1,0 +1,93 @@
+"""Run scripts with `tg.steps` as a user does, and the same scripts without it."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tempfile
+import textwrap
+import uuid
+from pathlib import Path
+
+from taskgraph.testing import mpirun
+from taskgraph.testing.leftovers import MARKER
+from taskgraph.testing.spmd import Running
+
+LIMIT_S = 150.0
+
+# Each step has a boundary, so that a test knows where its script goes on.
+HEAD = """\
+import os, signal, sys, time
+import numpy as np
+from mpi4py import MPI
+import taskgraph as tg
+from taskgraph.loop.standalone import pace
+
+pace.GROWTH, pace.WORK_PER_COST = 1, 0
+if "PLAIN" in os.environ:
+    tg.steps = lambda *what, **options: (
+        iter(range(10**9)) if not what else range(*what) if type(what[0]) is int else what[0]
+    )
+    tg.on_commit = lambda function, *arguments: function(*arguments)
+comm = MPI.COMM_WORLD
+
+def once(name):
+    if "PLAIN" in os.environ or os.path.exists(f"once.{name}"):
+        return False
+    os.close(os.open(f"once.{name}", os.O_CREAT))
+    return True
+
+def die_once(name="", rank=1):
+    if comm.rank == rank and once(name):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def say(*values):
+    if comm.rank == 0:
+        print(*values, flush=True)
+
+"""
+
+
+def write(folder, source):
+    """Write a script into a folder, and return its path."""
+    folder.mkdir(exist_ok=True)
+    (folder / "script.py").write_text(HEAD + textwrap.dedent(source))
+    return folder / "script.py"
+
+
+def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, **options):
+    """Start a script by `taskgraph run`, or by Python itself if `ranks` is None."""
+    home = Path(tempfile.mkdtemp(prefix="steps-"))
+    (home / "tmp").mkdir()
+    environ = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex} | (env or {})
+    environ |= {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
+    environ["TORCHINDUCTOR_CACHE_DIR"] = str(home / "torch")
+    environ |= {"OMPI_MCA_btl": "self"} if ranks is None else {}  # else a process by itself leaves a file of Open MPI
+    launcher = [] if ranks is None else ["-m", "taskgraph", "run", "-n", str(ranks), *flags]
+    return Running([sys.executable, *launcher, str(script), *map(str, arguments)], environ, home, cwd or script.parent)
+
+
+def run(script, *arguments, **options):
+    """Run a script to its end. It must leave nothing behind."""
+    with start(script, *arguments, **options) as job:
+        return job.finish(LIMIT_S)
+
+
+def files_in(folder):
+    """Return the content of the files that a script has written."""
+    own = (path for path in folder.iterdir() if path.is_file() and path.suffix != ".py")
+    return {path.name: path.read_bytes() for path in own if not path.name.startswith("once.")}
+
+
+def survives(folder, source, *places, **options):
+    """Assert that a script goes on at these places, and prints and writes what it does without taskgraph."""
+    plain = run(write(folder / "plain", source), **(options | {"faults": "", "env": {"PLAIN": ""}}))
+    assert plain.status == 0, plain
+    assert plain.stdout
+    done = run(write(folder / "protected", source), **options)
+    assert done.status == 0, done
+    assert re.findall("goes on at (.*)", done.stderr) == [*places], done
+    assert done.stdout == plain.stdout, (done, plain)
+    assert files_in(folder / "protected") == files_in(folder / "plain")
+    return done
