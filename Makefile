@@ -3,6 +3,8 @@
 # make build  set up .venv and compile; done by both of the above, and quick when nothing changed
 # make soak-test     the long series of tests, which `make test` leaves out
 # make torch-test    of both kinds, only the tests with PyTorch
+# make libraries-test  tg.steps with PyTorch, JAX and TensorBoard, and on MPICH with PETSc, mpi4py-fft and parallel h5py
+#                      from conda-forge; needs micromamba
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make clean  remove what was made here
 #
@@ -29,7 +31,7 @@ TORCH := torch==2.13.0
 JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
-.PHONY: build demo test lint types tests soak-test torch-test cluster-test clean
+.PHONY: build demo test lint types tests soak-test torch-test libraries-test cluster-test clean
 
 build: $(VENV)/.compiled
 
@@ -55,6 +57,11 @@ soak-test: build $(VENV)/.torch
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors'
+
+libraries-test: build $(VENV)/.torch
+	pip install --quiet jax tensorboard
+	$(PYTEST) -m '' tests/loop/standalone/test_steps_libraries.py
+	buildsystem/test-with-conda.sh $(VENV)/conda
 
 cluster-test: build
 	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py

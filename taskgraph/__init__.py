@@ -1,7 +1,7 @@
 """Iterative SPMD programs that survive the death of processes.
 
-`steps` protects the loop of a program as it is. `run` starts a loop program, whose main loop is over ``comm.steps``, and
-which recovers in place. `Job` and `Task` are for graph programs.
+`steps` protects the loop of a program as it is. `run` starts a loop program, whose main loop is over ``comm.steps``,
+and which recovers in place. `Job` and `Task` are for graph programs.
 """
 
 import logging

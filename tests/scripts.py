@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import re
 import sys
@@ -15,6 +16,7 @@ from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import Running
 
 LIMIT_S = 150.0
+_OF_HYDRA = r"(?s)\n=+\n=   BAD TERMINATION.*?debugging suggestions\n"  # MPICH's launcher prints this after a death
 
 # Each step has a boundary, so that a test knows where its script goes on.
 HEAD = """\
@@ -71,7 +73,8 @@ def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, **options):
 def run(script, *arguments, **options):
     """Run a script to its end. It must leave nothing behind."""
     with start(script, *arguments, **options) as job:
-        return job.finish(LIMIT_S)
+        done = job.finish(LIMIT_S)
+    return dataclasses.replace(done, stdout=re.sub(_OF_HYDRA, "", done.stdout))
 
 
 def files_in(folder):
@@ -82,7 +85,9 @@ def files_in(folder):
 
 def survives(folder, source, *places, **options):
     """Assert that a script goes on at these places, and prints and writes what it does without taskgraph."""
-    plain = run(write(folder / "plain", source), **(options | {"faults": "", "env": {"PLAIN": ""}}))
+    plain = run(
+        write(folder / "plain", source), **(options | {"faults": "", "env": options.get("env", {}) | {"PLAIN": ""}})
+    )
     assert plain.status == 0, plain
     assert plain.stdout
     done = run(write(folder / "protected", source), **options)

@@ -23,10 +23,13 @@ PUBLIC = {
     "UsageError",
     "__version__",
     "load_checkpoint",
+    "on_commit",
     "register",
     "register_global",
+    "resuming",
     "run",
     "scratch",
+    "steps",
     "testing",
     "topology",
 }

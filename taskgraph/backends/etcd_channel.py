@@ -329,7 +329,7 @@ def pauses_between_attempts() -> Iterator[float]:
     """Yield growing pauses in seconds, with jitter so that a thousand ranks do not retry at the same moment."""
     pause = 0.02
     while True:
-        yield pause * random.uniform(0.5, 1.5)
+        yield pause * random.SystemRandom().uniform(0.5, 1.5)  # the global generator is the program's
         pause = min(2 * pause, LONGEST_PAUSE_S)
 
 

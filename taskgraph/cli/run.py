@@ -67,8 +67,8 @@ def run(
     memory. This happens when the launcher is killed, or cannot survive the death of a rank. The exit status is that of
     the job.
 
-    SIGUSR1 makes the job write a checkpoint and exit with status 75. Another run can resume from there. SIGTERM does
-    the same; a job without checkpoints simply ends.
+    SIGUSR1 makes the job write a checkpoint and exit with status 75. Another run can resume from there. SIGTERM and
+    Ctrl-C do the same; a job without checkpoints simply ends.
     """
     words = program(ctx.obj)
     os.environ.setdefault("PYTHONHASHSEED", "0")  # else text has another hash, and a set another order, in each process

@@ -210,7 +210,7 @@ class Logs:
         lost = piece.write()
         if lost and piece.path not in self._incomplete:  # the file was on another host, or somebody has removed it
             self._incomplete.add(piece.path)
-            log.warning("%s: the first %d of %d bytes are lost", piece.path, lost, piece.end)
+            log.warning("%s: %d of its %d bytes are lost", piece.path, lost, piece.end)
 
     def drop(self) -> None:
         """Close all files, as the program starts again. What is not committed is lost."""

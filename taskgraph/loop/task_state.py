@@ -64,7 +64,7 @@ class TaskState(NamedTuple):
     at_end
         If the function has returned and the job has checkpoints: the state at the end of its last loop, or None.
     files
-        The files that a program with `taskgraph.steps` has opened before its loop (`taskgraph.loop.sandbox.written_files`).
+        The files that a program with `taskgraph.steps` has opened for writing before its loop.
     """
 
     first_random: random_state.States

@@ -30,7 +30,7 @@ FRUITLESS = 3
 """The job ends after this many relaunches in a row without progress."""
 
 
-STOPPING = (signal.SIGUSR1, signal.SIGTERM, signal.SIGHUP)
+STOPPING = (signal.SIGUSR1, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Signals that make a job stop early if it can: it writes a checkpoint and ends."""
 ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Signals after which the job must end."""

@@ -4,8 +4,8 @@
 `taskgraph.runtime.host.supervised`. Nothing of the job outlives the supervisor: if it dies, the kernel kills the
 launcher, and the keepers clean up. Otherwise the supervisor removes at its end what is left.
 
-Batch systems send SIGTERM to all processes of a job at once, and a launcher would kill the ranks before they have
-written a checkpoint. So the launcher runs with SIGTERM blocked, and the supervisor ends it by SIGHUP.
+Batch systems send SIGTERM to all processes of a job at once, as terminals do SIGINT, and a launcher would kill the
+ranks before they have written a checkpoint. So the launcher runs with both blocked, and is ended by SIGHUP.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ class Supervisor:
                 outcome = self._try(attempt)
                 if isinstance(outcome, Done):
                     self._wait_for_keepers(attempt)
-                    if outcome.status and not self._attempts[-1].status:  # the launcher may have lost the output
+                    is_unsaid = not self._attempts[-1].status or self._ended_at is not None
+                    if outcome.status and is_unsaid:  # the launcher may have lost the output
                         how = "stopped" if outcome.status == STOPPED_EARLY else "failed"
                         self._say(f"the job has {how}: {outcome.why}")
                     return outcome.status
@@ -134,7 +135,7 @@ class Supervisor:
             if attempt.number == 0:
                 attempt.note_ranks(command.ranks)
             environ = {**self._environ, "TASKGRAPH_SUPERVISED": attempt.encode()}
-            with blocked(signal.SIGTERM):
+            with blocked(signal.SIGTERM), blocked(signal.SIGINT):
                 self._child = subprocess.Popen(tied(command.line), env=environ)
             end = self._wait(attempt, self._child, command)
             self._child = None

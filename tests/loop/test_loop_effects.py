@@ -132,7 +132,7 @@ def test_a_file_that_was_removed_is_worth_one_warning(tmp_path, caplog):
         (piece,) = logs.take_new()
         logs.commit(piece)
     assert path.read_text() == "0\n1\n2\n"
-    assert [record.getMessage() for record in caplog.records] == [f"{path}: the first 1000 of 1002 bytes are lost"]
+    assert [record.getMessage() for record in caplog.records] == [f"{path}: 1000 of its 1002 bytes are lost"]
 
 
 def one_file_for_all(comm, folder):

@@ -136,7 +136,7 @@ USR1, TERM, HUP, INT = signal.SIGUSR1, signal.SIGTERM, signal.SIGHUP, signal.SIG
         ([TERM], Wish(stop=TERM, end=TERM), True, False),
         ([HUP], Wish(stop=HUP, end=HUP), True, False),
         ([TERM, USR1], Wish(stop=TERM, end=TERM), True, False),
-        ([INT], Wish(end=INT, at_once=True), True, True),
+        ([INT], Wish(stop=INT, end=INT), True, False),
         ([USR1, TERM], Wish(stop=USR1, end=TERM, at_once=True), True, True),
         ([TERM, TERM], Wish(stop=TERM, end=TERM, at_once=True), True, True),
         ([TERM, INT], Wish(stop=TERM, end=INT, at_once=True), True, True),

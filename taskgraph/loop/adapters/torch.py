@@ -383,7 +383,9 @@ adapt_for_steps(
     "torch.nn.parallel.DistributedDataParallel",
     Adapter(_Wrapper(), named_state=lambda wrapper: _state_of_module(wrapper.module)),
 )
-adapt_for_steps(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), HANDLE)
+adapt_for_steps(
+    lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), HANDLE
+)
 
 libraries.generators["torch"] = _Random()
 libraries.shared_memory.append(Storages)

@@ -149,6 +149,6 @@ def _open_for_writing() -> Iterator[tuple[Any, str]]:
     found = [one for one in gc.get_objects() if type(one) in _OPEN_FILES]
     for stream in sorted(found, key=lambda one: _OPEN_FILES.index(type(one))):
         with suppress(AttributeError, OSError, ValueError):
-            if not stream.closed and stream.writable() and isinstance(stream.name, str | os.PathLike):
-                if os.path.samestat(os.fstat(stream.fileno()), os.stat(stream.name)):
-                    yield stream, os.path.abspath(stream.name)
+            has_path = not stream.closed and stream.writable() and isinstance(stream.name, str | os.PathLike)
+            if has_path and os.path.samestat(os.fstat(stream.fileno()), os.stat(stream.name)):
+                yield stream, os.path.abspath(stream.name)

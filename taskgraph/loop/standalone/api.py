@@ -6,7 +6,6 @@ import atexit
 import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
 import logging
 import operator
-import os
 import sys
 import threading
 import types
@@ -78,10 +77,10 @@ class _Process:
                 )
         begin_steps()
         note_exit_status()
-        session, pid = Session(job, function_in(frame), self.files), os.getpid()
+        session = Session(job, function_in(frame), self.files)
         self.session, self.options = session, options
         # `atexit` would be too late: by then Python starts no threads, and libraries may have finalized MPI.
-        threading._register_atexit(lambda: os.getpid() == pid and session.finish())  # type: ignore[attr-defined]
+        threading._register_atexit(session.finish)  # type: ignore[attr-defined]
         session.start()
         while self.calls:
             session.on_commit(*self.calls.pop(0))
@@ -145,7 +144,7 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
     Parameters
     ----------
     *what
-        The arguments of `range`; or any iterable, such as a `DataLoader`; or nothing, for a loop that ends by ``break``.
+        The arguments of `range`; or any iterable, such as a `DataLoader`; or nothing, to count until ``break``.
     keep
         Save only these objects, the variables that are numbers or texts, and the generators of random numbers.
     scratch

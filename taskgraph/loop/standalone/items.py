@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.state import random_state
@@ -81,16 +81,14 @@ class _Indexed(Items):
 class _Stateful(Items):
     """Items of an object with `state_dict` and `load_state_dict`, such as torchdata's `StatefulDataLoader`."""
 
-    _source: Any
-
     def begin(self) -> Iterator[Any]:
         return iter(self._source)
 
     def place(self) -> bytes:
-        return dumps(self._source.state_dict())
+        return dumps(cast("Any", self._source).state_dict())
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
-        self._source.load_state_dict(loads(place))
+        cast("Any", self._source).load_state_dict(loads(place))
         return iter(self._source)
 
 

@@ -151,10 +151,10 @@ class Loop:
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         session.meet(f"at the start of {self._name}{steps}", 0.0)
         items: Iterator[Any] | None
-        if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place : self._place + 1]) != (None,):
-            if not mark:
-                raise UsageError(f"the program comes to more loops than the first time, such as {self._name}")
-            items = self._resume(mark[0])
+        if saved is not None and self._place > len(saved.marks):
+            raise UsageError(f"the program comes to more loops than the first time, such as {self._name}; {_AFRESH}")
+        if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place]) is not None:
+            items = self._resume(mark)
             if self._place == len(saved.marks):
                 session.arrive()
         else:
@@ -200,7 +200,7 @@ class Loop:
             session.warn_once(
                 "stale",
                 f"on rank {session.meetings.rank} the code before the loop gives other values than the first time, and "
-                f"the saved ones count: {'; '.join(stale[:10])}. Name a variable in scratch=[...] to take its new value",
+                f"the saved ones count: {'; '.join(stale[:10])}. For a new value, name its variable in scratch=",
             )
 
     def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:

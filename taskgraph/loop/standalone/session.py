@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import time
 import traceback
@@ -17,9 +18,9 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loop.mark import Mark
 from taskgraph.loop.provenance import Edit, Provenance
+from taskgraph.loop.sandbox.written_files import WrittenFiles
 from taskgraph.loop.standalone import pace
 from taskgraph.loop.standalone.engine import Backup, Engine, JobOver
-from taskgraph.loop.sandbox.written_files import WrittenFiles
 from taskgraph.loop.standalone.job import PinnedJob, attempt_of
 from taskgraph.loop.standalone.meetings import Meetings
 from taskgraph.loop.state.packed import Large, Places
@@ -87,6 +88,7 @@ class Session:
         self._places = Places()
         self._positions: dict[Epoch, str] = {}
         self.last = Count()
+        self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
         self._has_calls = False
         self._cost_s = self._boundary_at = 0.0
         self._warned_of: set[str] = set()
@@ -217,7 +219,7 @@ class Session:
 
     def finish(self) -> None:
         """End the job, since the program has ended."""
-        if self.is_over or self._engine.epoch < 0:
+        if self.is_over or self._engine.epoch < 0 or os.getpid() != self._pid:
             return
         with suppress(JobOver, _Failed):
             if status := status_of_program():

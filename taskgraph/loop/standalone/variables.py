@@ -26,7 +26,18 @@ from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_our
 from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.snapshot import LoopState, Saved
 
-_PLAIN = (int, float, complex, str, bytes, type(None), np.generic, np.random.Generator, np.random.RandomState, random.Random)
+_PLAIN = (
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    type(None),
+    np.generic,
+    np.random.Generator,
+    np.random.RandomState,
+    random.Random,
+)
 """Variables of these types are saved although ``keep=`` does not name them."""
 
 
@@ -180,7 +191,11 @@ class Variables(LoopState):
         variables = {path: one for path, one in saved.variables.items() if path not in self._scratch}
         super().apply(saved._replace(variables=variables))
         modules = [frame for frame in self._frames if _is_module(frame)]
-        slots = [Slot(self._path(one.f_globals, name), None, one.f_globals, name) for one in modules for name in one.f_code.co_names]
+        slots = [
+            Slot(self._path(one.f_globals, name), None, one.f_globals, name)
+            for one in modules
+            for name in one.f_code.co_names
+        ]
         for slot in (*slots, *self._used):
             if slot.path in variables and slot.key not in self._scratch:
                 self.assign(slot, variables[slot.path])

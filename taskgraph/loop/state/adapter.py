@@ -220,14 +220,14 @@ def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
 def adapt_for_steps(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
     """Add an adapter that counts only for `taskgraph.steps`, where all ranks run the code before the loop for real."""
     _rules_of_steps.append((classes, adapter))
-    _forget()
+    forget_all()
 
 
 def begin_steps() -> None:
     """Let these adapters count from now on, before our others."""
     global _is_for_steps
     _is_for_steps = True
-    _forget()
+    forget_all()
 
 
 def give(cls: type | str, adapter: Adapter) -> None:

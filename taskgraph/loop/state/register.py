@@ -49,7 +49,7 @@ def register(
     Parameters
     ----------
     cls
-        The class, or its full name, as in ``"petsc4py.PETSc.KSP"``. Nothing is imported for a name.
+        The class, or its full name, as in ``"package.module.Solver"``. Nothing is imported for a name.
     save
         ``save(obj)`` returns all that may change in the object, as anything that can be pickled. It need not copy.
     restore

@@ -127,6 +127,9 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
     for name, why in sorted((damaged | incomplete).items(), reverse=True):
         pass_over(store, name, why)
+    if not complete and not damaged and again is None and ARGUMENTS in config.inputs and (manifests or incomplete):
+        why = "has finished. With resume='require' that run would go on" if manifests else "has no complete checkpoint"
+        log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
     differs = _difference(complete[0], config) if complete else None
     if differs is None:
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):

@@ -102,7 +102,7 @@ class _Exit:
             note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
             if "TASKGRAPH_SUPERVISED" in os.environ:  # MPICH's launcher passes on what the supervisor has blocked
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
 
     def tell(self, status: int) -> None:
         """Tell the supervisor, if there is one, with which status the program ends."""

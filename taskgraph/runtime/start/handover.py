@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from typing import TYPE_CHECKING
 
 from taskgraph.backends.slots import Refusal, SlotDir
@@ -37,9 +36,9 @@ def hand_over(
 
 
 def _read(directory: HostDir, decision: Decision, task: TaskId) -> HandedOver:
-    with closing(SlotDir.open(directory.slots)) as slots:
-        for found in slots.inventory(task):
-            counts = in_current_history(found.boundary, found.generation, decision.history)
-            if counts and found.boundary == decision.boundary and not isinstance(parts := slots.read(found, ()), Refusal):
-                return HandedOver(parts, committed_called_of(found.note))
+    slots = SlotDir.open(directory.slots)
+    for found in slots.inventory(task):
+        counts = in_current_history(found.boundary, found.generation, decision.history)
+        if counts and found.boundary == decision.boundary and not isinstance(parts := slots.read(found, ()), Refusal):
+            return HandedOver(parts, committed_called_of(found.note))
     raise TaskgraphError(f"the snapshot of task {task} at boundary {decision.boundary} is gone from its host")

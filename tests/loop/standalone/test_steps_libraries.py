@@ -70,7 +70,8 @@ def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
         say([one.tolist() for one in model.state_dict().values()])
         dist.destroy_process_group()
     """
-    survives(tmp_path, source, "step 1, step 2", flags=["--torch"])
+    env = {"TMPDIR": str(tmp_path)}  # workers that are killed leave a directory
+    survives(tmp_path, source, "step 1, step 2", flags=["--torch"], env=env)
 
 
 @needs("torch")
@@ -141,7 +142,7 @@ def test_petsc_keeps_a_matrix_that_the_loop_changes_and_the_clock_of_a_stepper(t
         matrix.assemble()
         stepper, u = PETSc.TS().create(), matrix.createVecRight()
         u.set(1.0)
-        stepper.setType("rk")
+        stepper.setType("euler")
         stepper.setRHSFunction(lambda stepper, time, u, f: matrix.mult(u, f), u.duplicate())
         stepper.setTimeStep(0.01)
         stepper.setMaxTime(100.0)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.scripts import run, write
 
 import taskgraph as tg
+from tests.scripts import run, write
 
 OF_RANKS = {
     "other lengths": (

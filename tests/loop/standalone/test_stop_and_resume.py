@@ -8,9 +8,9 @@ import sys
 
 import numpy as np
 import pytest
-from tests.scripts import LIMIT_S, run, start, write
 
 import taskgraph as tg
+from tests.scripts import LIMIT_S, run, start, write
 
 STOPPABLE = """
     rate, u = 1.0, np.zeros(3)

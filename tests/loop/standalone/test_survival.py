@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
+
 from tests.scripts import run, survives, write
 
 SUMS = """
@@ -146,7 +148,7 @@ def test_the_saved_values_count_unless_they_are_scratch(tmp_path):
     done = run(write(tmp_path, source))
     first, second, last = (line.split() for line in done.stdout.splitlines())
     assert (first[1], second[1], last) == ("False", "True", [first[2], "False", "True"])
-    assert re.search(r"the saved ones count: pid is \d+, not \d+\. Name a variable in scratch", done.stderr)
+    assert re.search(r"the saved ones count: pid is \d+, not \d+\. For a new value", done.stderr)
 
 
 def test_an_active_request_puts_the_boundary_off(tmp_path):
@@ -172,3 +174,11 @@ def test_a_death_within_the_engine_is_survived(tmp_path, phase):
     done = run(write(tmp_path, SUMS), faults=f"kill rank=1 {step or 'step=11'} phase={phase}")
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert "fault injected" in done.stderr
+
+
+def test_the_first_program_of_the_readme_prints_what_it_shows(tmp_path):
+    page = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+    program, shown = (re.search(f"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("python", "console"))
+    (tmp_path / "relax.py").write_text(program)
+    done = run(tmp_path / "relax.py", ranks=4, faults="kill rank=2 step=100")
+    assert done.stdout == shown.splitlines(keepends=True)[-1], done

@@ -78,6 +78,17 @@ def test_a_step_that_outlasts_the_timeout_is_given_up_and_the_status_is_75(launc
     assert_resumes_at(step_named(done), tmp_path)
 
 
+def test_ctrl_c_in_a_terminal_loses_no_step(tmp_path):
+    with started("taskgraph run", tmp_path, "long step") as job:
+        waiting_pid(job)
+        os.killpg(job.pid, signal.SIGINT)
+        job.wait_for_line("The job waits up to")
+        (tmp_path / "go").touch()
+        done = job.finish(LIMIT_S)
+    assert done.status == STOPPED_EARLY, done
+    assert step_named(done) > AT
+
+
 def test_sigterm_to_all_processes_at_once_loses_no_step(tmp_path):
     with started("taskgraph run", tmp_path, "long step") as job:
         waiting_pid(job)

@@ -1,0 +1,201 @@
+"""What `tg.steps` costs, and how long a program needs to be back after a kill. 2 ranks, side by side in one run.
+
+python benchmarks/steps.py [loop] [ddp] [epochs] [restart]
+"""
+
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from launch import report
+
+LOOP_S, EPOCH_S, ROUNDS = 20, 20, 3
+PYTHON = [sys.executable]
+TASKGRAPH = [*PYTHON, "-m", "taskgraph", "run", "-n", "2"]
+TORCHRUN = [*PYTHON, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--local-addr", "127.0.0.1"]
+
+
+# ---- the programs: each prints lines "name number" ----
+
+
+def steps_of(way):
+    if way == "plain":
+        return lambda items: items
+    import taskgraph as tg
+
+    return tg.steps
+
+
+def die_once(name):
+    """Print the time and die, unless that has happened. Then print the time of the return."""
+    is_first = not os.path.exists(name)
+    print("killed" if is_first else "back", time.time(), flush=True)
+    if is_first:
+        Path(name).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def loop_program(way):
+    import numpy as np
+    from mpi4py import MPI
+
+    comm, steps = MPI.COMM_WORLD, steps_of(way)
+    u, total = np.linspace(0, 1, 4000), np.zeros(1)
+    count = int(LOOP_S / 50e-6)
+    for step in steps(range(count)):
+        if step == 1:
+            began = time.perf_counter()
+        np.cos(u, out=u)
+        comm.Allreduce(u[:1], total)
+    if comm.rank == 0:
+        print("step", (time.perf_counter() - began) / (count - 1))
+
+
+def restart_program(way):
+    import numpy as np
+    from mpi4py import MPI
+
+    comm, steps = MPI.COMM_WORLD, steps_of(way)
+    u, is_first = np.zeros(100_000), True
+    pid = os.getpid()
+    for step in steps(range(200)):
+        if comm.rank == 1 and (is_first or pid != os.getpid()):
+            print("stepping", time.time(), flush=True)
+        is_first, pid = False, os.getpid()
+        u += comm.allreduce(1.0)
+        time.sleep(0.005)
+        if (way, comm.rank, step) == ("steps", 1, 150):
+            die_once("killed")
+
+
+def ddp_program(way, batches, kill):
+    import torch
+    import torch.distributed as dist
+
+    steps, batches = steps_of(way), int(batches)
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    if way == "plain":  # the store of torchrun still has the addresses of the last attempt
+        store, rank, size = next(dist.rendezvous("env://"))
+        dist.init_process_group("gloo", store=dist.PrefixStore(attempt, store), rank=rank, world_size=size)
+    else:
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    layers = [torch.nn.Linear(512, 512) if at % 2 == 0 else torch.nn.ReLU() for at in range(7)]
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    optimizer, first = torch.optim.AdamW(model.parameters()), 0
+    if way == "plain" and os.path.exists("saved.pt"):
+        weights, moments, first = torch.load("saved.pt")
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(moments)
+    for epoch in steps(range(first, 2 if kill == "kill" else 1)):
+        for batch in steps(range(batches)):
+            if batch == 5:
+                began = time.perf_counter()
+            if (epoch, batch) == (1, batches // 2):
+                if dist.get_rank() == 1:
+                    die_once("killed")
+                dist.barrier()
+                break
+            optimizer.zero_grad()
+            model(torch.randn(128, 512)).square().mean().backward()
+            optimizer.step()
+            if (epoch, batch, dist.get_rank()) == (0, batches - 1, 0):
+                print("step", (time.perf_counter() - began) / (batches - 5), flush=True)
+        if way == "plain" and dist.get_rank() == 0:
+            torch.save((model.state_dict(), optimizer.state_dict(), epoch + 1), "saved.pt")
+    dist.destroy_process_group()
+
+
+# ---- the measurements ----
+
+
+def run(launcher, *arguments):
+    """Run a program, and return its last number of each name. `started` is when it was launched."""
+    with tempfile.TemporaryDirectory() as folder:
+        started = time.time()
+        done = subprocess.run(
+            [*launcher, os.path.abspath(__file__), "--program", *map(str, arguments)],
+            cwd=folder,
+            env=os.environ | {"OMP_NUM_THREADS": "1"},
+            capture_output=True,
+            text=True,
+            timeout=600,
+        )
+    if done.returncode:
+        sys.exit(done.stderr)
+    pairs = (line.split() for line in done.stdout.splitlines())
+    return {"started": started} | {pair[0]: float(pair[1]) for pair in pairs if len(pair) == 2}
+
+
+def side_by_side(title, aim, ours, theirs, rounds=ROUNDS):
+    pairs = [(ours(), theirs()) for _ in range(rounds)]
+    ratios = sorted(one / other for one, other in pairs)
+    own, other = (statistics.median(side) for side in zip(*pairs, strict=True))
+    ratio = statistics.median(ratios)
+    print(f"{title}: {own:.4g} s against {other:.4g} s, {ratio:.3f} ({ratios[0]:.3f} to {ratios[-1]:.3f}; aim {aim})")
+    return {"steps_s": own, "other_s": other, "ratio": round(ratio, 3)}
+
+
+def mpirun():
+    from taskgraph.testing.mpirun import command
+
+    return command(2, [])
+
+
+def loop():
+    def step(launcher, way):
+        return lambda: run(launcher, "loop", way)["step"]
+
+    return side_by_side("a short step, against range", 1.03, step(TASKGRAPH, "steps"), step(mpirun(), "plain"))
+
+
+def ddp():
+    def step(launcher, way):
+        return lambda: run(launcher, "ddp", way, 500, "")["step"]
+
+    ours, theirs = step([*TASKGRAPH, "--torch"], "steps"), step(TORCHRUN, "plain")
+    return side_by_side("a step of DDP, against torchrun", 1.02, ours, theirs)
+
+
+def epochs():
+    batches = round(EPOCH_S / run(TORCHRUN, "ddp", "plain", 100, "")["step"])
+
+    def lost(launcher, way):
+        times = run(launcher, "ddp", way, batches, "kill")
+        return times["back"] - times["killed"]
+
+    return side_by_side(
+        "DDP, from a kill to the same batch, against torchrun with a checkpoint each epoch",
+        0.7,
+        lambda: lost([*TASKGRAPH, "--torch"], "steps"),
+        lambda: lost([*TORCHRUN, "--max-restarts", "1"], "plain"),
+        rounds=1,
+    )
+
+
+def restart():
+    def since(event, launcher, way):
+        times = run(launcher, "restart", way)
+        return times["stepping"] - times[event]
+
+    return side_by_side(
+        "from a kill to the next step, against a plain start and 1.5 s",
+        1.0,
+        lambda: since("killed", TASKGRAPH, "steps"),
+        lambda: since("started", mpirun(), "plain") + 1.5,
+    )
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--program"]:
+        {"loop": loop_program, "restart": restart_program, "ddp": ddp_program}[sys.argv[2]](*sys.argv[3:])
+    else:
+        parts = {part.__name__: part for part in (loop, ddp, epochs, restart)}
+        if unknown := set(sys.argv[1:]) - parts.keys():
+            sys.exit(f"there is no part {min(unknown)}: choose among {', '.join(parts)}")
+        report({name: part() for name, part in parts.items() if name in (sys.argv[1:] or parts)})
