@@ -158,7 +158,8 @@ class Provenance:
         if len(sys.modules) != self._num_modules:
             self._num_modules = len(sys.modules)
             for name in [name for name in list(sys.modules) if name not in self._modules and is_of_program(name)]:
-                if isinstance(path := getattr(sys.modules.get(name), "__file__", None), str):
+                path = getattr(sys.modules.get(name), "__file__", None)
+                if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
                     self._modules[name] = os.path.abspath(path)
                     self._digest(self._modules[name])
         return self._modules

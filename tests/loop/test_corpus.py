@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -28,6 +31,9 @@ NOT_RESUMED = {
     "leave_in_different_steps": "task 0 leaves its loop in the first step, and no boundary comes after that",
 }
 """Known faults, by program. The test fails if one of them is mended and still listed."""
+
+IGNORED = {"aligned_memory": ("--ignore", "others")}
+"""Values that do differ after a resume, although the result does not: here memory from `np.empty`."""
 
 
 def expect_failure(request, program, known):
@@ -114,3 +120,12 @@ def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
     with closing(ForkServer((), 1)) as server:
         assert whole_run(server, program, tmp_path) == "1"
         assert resumed_run([server, server], program, tmp_path, 2) == "2"
+
+
+@pytest.mark.soak_except(1)
+@EACH_PROGRAM
+def test_check_raises_no_false_alarm(program, tmp_path):
+    command = [sys.executable, "-m", "taskgraph", "check", "--steps", "2", *IGNORED.get(program.stem, ()), program]
+    environ = os.environ | {"PYTHONPATH": str(CORPUS / "site-packages"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr

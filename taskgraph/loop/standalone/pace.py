@@ -38,6 +38,11 @@ class Stride:
         self.left, self.began = self.steps, now
 
 
+def expected_cost(took_s: float, *, is_first: bool) -> float:
+    """Return how long the next boundary will take. The first one of a process also has to get its memory."""
+    return took_s / 10 if is_first else took_s
+
+
 def pays(worked_s: float, cost_s: float) -> bool:
     """Return whether a boundary is due, given the time since the last one, and how long that has taken."""
     return worked_s >= WORK_PER_COST * cost_s

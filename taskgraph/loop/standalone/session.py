@@ -144,7 +144,7 @@ class Session:
                     self._next_epoch()
                 self._has_calls = self._has_calls and not is_end
         self._boundary_at = time.monotonic()
-        self._cost_s = self._boundary_at - began
+        self._cost_s = pace.expected_cost(self._boundary_at - began, is_first=not self._cost_s)
 
     def _next_epoch(self) -> None:
         self._positions[self._engine.epoch + 1] = _where(self._count)
@@ -221,7 +221,7 @@ class Session:
         """End the job, since the program has ended."""
         if self.is_over or self._engine.epoch < 0 or os.getpid() != self._pid:
             return
-        with suppress(JobOver, _Failed):
+        with suppress(JobOver, _Failed, SystemExit):
             if status := status_of_program():
                 self._engine.call(partial(self._fail, status))
             if self.saved is not None:
@@ -240,7 +240,7 @@ class Session:
             until = time.monotonic() + (self.job.config.lease_s + 1 if self._has_hosts else DEATH_S)
             self._engine.wait(lambda: time.monotonic() > until)
         error = getattr(sys, "last_value", None)
-        if error is None and self.job.config.num_tasks > 1:
+        if error is None:
             raise SystemExit(status)
         raise _Failed(f"the program has ended with {type(error).__name__}")
 

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TypeAlias
 
 import numpy as np
+from greenlet import getcurrent
 
 from taskgraph.backends.checkpoint_blocks import Memory
 from taskgraph.backends.checkpoint_file import Head, describe, memory_of, parts_of_file
@@ -88,6 +89,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._boundary = first
         self._at_boundary = threading.Lock()
         self._closed = threading.Event()
+        self._greenlet = getcurrent()
         self._signals = StopSignals(self._on_signal)
         self._num_signals = 0
         self._stop: Stop | None = None
@@ -113,6 +115,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         if self._is_overdue and self._forced is not None:
             if not self._at_boundary.locked() and not self._closed.is_set():
                 self._closed.set()
+                if getcurrent() is not self._greenlet:  # with `taskgraph.steps` the program runs beside the job
+                    raise SystemExit(self._greenlet.throw(JobEnded(self._forced)))
                 raise JobEnded(self._forced)
             return
         self._num_signals += 1

@@ -56,6 +56,17 @@ def test_an_edit_applies_and_a_finished_loop_gets_more_steps(tmp_path):
     assert "goes on at step 10" in more.stderr
 
 
+def test_a_single_process_gives_up_a_step_that_outlasts_the_timeout(tmp_path):
+    script = write(tmp_path, STOPPABLE.replace("sleep(3)", "sleep(100)"))
+    with start(script, ranks=None, checkpoint="saved", stop_timeout_s=1) as job:
+        job.wait_for_line("^waits", LIMIT_S)
+        job.kill(signal.SIGUSR1)
+        done = job.finish(50)
+    assert done.status == 75, done
+    assert "Traceback" not in done.stderr
+    assert run(script, ranks=None, checkpoint="saved").stdout == "[10. 10. 10.]\n"
+
+
 def test_another_input_deck_is_refused(tmp_path):
     script = write(tmp_path, STOPPABLE.replace("= 1.0", "= float(np.loadtxt('deck'))"))
     (tmp_path / "deck").write_text("1")
