@@ -23,8 +23,8 @@ _WAYS_OUT = """\
 A failure or a resume would change the result. What differs first is computed from state that taskgraph cannot see, such
 as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each step,
 as by a seed from the number of the step; make the object in each step; or teach taskgraph how to keep it, by
-tg.register or tg.register_global. In a graph program, protect it. What np.empty has left unwritten differs too, and does
-no harm: name it by --ignore PATH."""
+tg.register or tg.register_global. In a graph program, protect it. What np.empty has left unwritten differs too, and
+does no harm: name it by --ignore PATH."""
 
 _UNREPEATABLE = """\
 These differ between two resumes too, so the program does not repeat itself: it may measure a time, or draw random
