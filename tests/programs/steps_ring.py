@@ -17,4 +17,4 @@ for step in tg.steps(300):
     if comm.rank == 0 and step % 30 == 0:
         print("step", step, flush=True)
 for rank, total in enumerate(comm.gather(u.sum()) or ()):
-    print("result", rank, total.hex(), flush=True)
+    print("result", rank, total.tobytes().hex(), flush=True)

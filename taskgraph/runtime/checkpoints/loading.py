@@ -122,7 +122,10 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
             pass_over(store, name, why)
         if complete:
             return Checkpoint(store, complete[0])
-    raise CheckpointError(f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}")
+    raise CheckpointError(
+        f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}: give the place that the job "
+        "had as checkpoint=, without the job's name. 'taskgraph checkpoint list' shows what is there"
+    )
 
 
 def tasks_of_checkpoint(config: Config) -> int | None:

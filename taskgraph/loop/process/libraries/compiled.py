@@ -28,7 +28,7 @@ _OF_TOOLS = re.compile(
 )
 """The beginnings of the names of variables that compilers and generators of wrappers add."""
 
-_INSTALLED = re.compile(r"^/(usr|opt|memfd)|/lib(64|exec)?/|/\.cache/(?!torch_extensions)")
+_INSTALLED = re.compile(r"^/(usr|opt|memfd)|/lib(64|exec)?/|\.libs/|/\.cache/(?!torch_extensions)")  # wheels have .libs
 _OF_MPI = re.compile("libmpi|libopen-|libpmix|libuc[mpst]|libfabric|mca_")
 _OURS = str(Path(__file__).resolve().parents[3])
 _DELETED = " (deleted)"
