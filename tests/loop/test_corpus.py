@@ -124,7 +124,8 @@ def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
 
 @pytest.mark.soak_except(1)
 @EACH_PROGRAM
-def test_check_raises_no_false_alarm(program, tmp_path):
+def test_check_raises_no_false_alarm(request, program, tmp_path):
+    expect_failure(request, program, NOT_RESUMED)
     command = [sys.executable, "-m", "taskgraph", "check", "--steps", "2", *IGNORED.get(program.stem, ()), program]
     environ = os.environ | {"PYTHONPATH": str(CORPUS / "site-packages"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=280)

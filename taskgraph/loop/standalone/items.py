@@ -9,6 +9,8 @@ from typing import Any, cast
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.state import random_state
+from taskgraph.loop.state.attributes import ATOMS
+from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
@@ -46,6 +48,9 @@ class Items:
         """Return what `resume` needs, apart from the number of the step."""
         return self._start
 
+    def align(self, place: bytes) -> None:
+        """Let the items begin where they did in the run that has saved a place. Raise UsageError if they cannot."""
+
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         """Return the items from a step on. This may draw random numbers, so restore the state afterwards."""
         of_process, generators = loads(place)
@@ -65,17 +70,47 @@ class Items:
                     yield path, one, kind
 
 
-class _Indexed(Items):
-    """Numbers, or the items of a list."""
+class _Listed(Items):
+    """The items of a list, or all numbers from 0 on."""
 
     can_go_on = True
 
     def begin(self) -> Iterator[Any]:
         return iter(self._source)
 
+    def place(self) -> bytes:
+        first = self._source[:1] if isinstance(self._source, list | tuple) else ()
+        return dumps([checksum(one) for one in first if isinstance(one, ATOMS)])
+
+    def align(self, place: bytes) -> None:
+        if loads(place) != loads(self.place()):
+            raise UsageError("the list of the loop begins with another item than the first time: give it all items")
+
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
-        source = self._source
-        return iter(source[step:]) if isinstance(source, range) else itertools.islice(source, step, None)
+        return itertools.islice(self._source, step, None)
+
+
+class _Numbers(Items):
+    """A range. Its saved start counts, since restart code of the program's own may have moved it."""
+
+    can_go_on = True
+    _source: range
+
+    def begin(self) -> Iterator[Any]:
+        return iter(self._source)
+
+    def place(self) -> bytes:
+        return dumps((self._source.start, self._source.step))
+
+    def align(self, place: bytes) -> None:
+        start, by = loads(place)
+        if by != self._source.step:
+            raise UsageError(f"the loop counts by {self._source.step}, and was saved when it counted by {by}")
+        self._source = range(start, self._source.stop, by)
+        self.length = len(self._source)
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        return iter(self._source[step:])
 
 
 class _Stateful(Items):
@@ -94,8 +129,8 @@ class _Stateful(Items):
 
 def items_of(source: Iterable[Any] | None) -> Items:
     """Return the items for a run of a loop. None: all numbers from 0 on."""
-    if source is None:
-        return _Indexed(itertools.count())
-    if type(source) in (range, list, tuple):
-        return _Indexed(source)
+    if source is None or type(source) in (list, tuple):
+        return _Listed(itertools.count() if source is None else source)
+    if type(source) is range:
+        return _Numbers(source)
     return _Stateful(source) if hasattr(source, "state_dict") and hasattr(source, "load_state_dict") else Items(source)

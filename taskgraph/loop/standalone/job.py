@@ -67,7 +67,7 @@ class _Reporter(Reporter):
     def failed(self, ending: Ending) -> None:
         """Print why the job has ended, unless ``taskgraph run`` says so when it launches the job again."""
         if not ending.lost or ending.rank is not None:
-            super().failed(ending)
+            super().failed(replace(ending, task=None, epoch=None))  # the user knows ranks and steps
         elif "TASKGRAPH_SUPERVISED" not in os.environ:
             advice = "A program with tg.steps survives this if 'taskgraph run' starts it"
             super().failed(replace(ending, message=f"{ending.message}. {advice}"))

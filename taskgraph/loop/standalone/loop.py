@@ -168,9 +168,10 @@ class Loop:
 
     def _resume(self, mark: Mark) -> Iterator[Any] | None:
         """Restore the state of a mark, and return the items from its step on."""
-        now = self.count.steps
         if mark.loop != self._name:
             raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
+        self._items.align(mark.items)
+        now = self.count.steps = self._items.length
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
             at = "over" if mark.step is None else f"at step {mark.step}"
             raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
@@ -200,7 +201,7 @@ class Loop:
             session.warn_once(
                 "stale",
                 f"on rank {session.meetings.rank} the code before the loop gives other values than the first time, and "
-                f"the saved ones count: {'; '.join(stale[:10])}. For a new value, name its variable in scratch=",
+                f"the saved ones count: {'; '.join(stale[:10])}. To take a new value, list its name in scratch",
             )
 
     def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
@@ -248,7 +249,7 @@ class Loop:
         """Return the mark of this loop as it is now. Its arrays are those of the program."""
         with self._refusals():
             state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
-        step, place = (None, b"") if is_over else (self.count.step, self._items.place() if self._start else b"")
+        step, place = None if is_over else self.count.step, self._items.place() if self._start else b""
         return Mark(step, self.count.steps, state, random_state.take(), self._name, self._start, {}, place)
 
     @contextmanager

@@ -148,7 +148,22 @@ def test_the_saved_values_count_unless_they_are_scratch(tmp_path):
     done = run(write(tmp_path, source))
     first, second, last = (line.split() for line in done.stdout.splitlines())
     assert (first[1], second[1], last) == ("False", "True", [first[2], "False", "True"])
-    assert re.search(r"the saved ones count: pid is \d+, not \d+\. For a new value", done.stderr)
+    assert re.search(r"the saved ones count: pid is \d+, not \d+\. To take a new value", done.stderr)
+
+
+def test_restart_code_of_the_program_does_not_move_the_start_of_its_loop(tmp_path):
+    source = """
+        first, seen = int(np.loadtxt("own.txt")) if os.path.exists("own.txt") else 0, []
+        comm.Barrier()
+        for step in tg.steps(first, 10):
+            seen.append(comm.allreduce(step))
+            if step % 4 == 0 and comm.rank == 0:
+                np.savetxt("own.txt", [step + 1])
+            if step == 6:
+                die_once()
+        say(seen)
+    """
+    survives(tmp_path, source, "step 6")
 
 
 def test_an_active_request_puts_the_boundary_off(tmp_path):
