@@ -110,11 +110,11 @@ class Loop:
                 if marks[place] is not None:  # that of the start of this step, and those of the loops within it
                     marks[place:], self._session.refusal = [None], None
             stride.left -= count.step - first
-            if stride.left or count.step == count.steps:
+            if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
                 stride.left = stride.left or 1
                 return
             self._meet()
-            if self._has_inner and stride.steps == 1:
+            if self._has_inner and stride.steps == 1 and self._session.saved is None:
                 marks[place] = self._take().frozen()
 
     def _trace(self) -> None:
@@ -159,7 +159,9 @@ class Loop:
                 session.arrive()
         else:
             items = self._items.begin()
-            if saved is None and not self._place:
+            if saved is not None:  # it had no mark, so it runs again as a whole, with the loops within it
+                return items
+            if not self._place:
                 session.take_boundary(self._take)
         if items is not None:
             session.marks[self._place] = self._take().frozen()  # the first step may contain a loop

@@ -105,6 +105,32 @@ def test_loops_follow_each_other_and_lie_within_each_other(tmp_path):
     survives(tmp_path, source, "step 2, step 2", "the end of its loop")
 
 
+def test_a_loop_that_was_left_by_return_runs_again_and_a_length_is_only_a_hint(tmp_path):
+    source = """
+        class Batches:
+            def __len__(self):
+                return 2
+
+            def __iter__(self):
+                return iter(range(5))
+
+        def warm_up(x):
+            for outer in tg.steps(9):
+                for inner in tg.steps(2):
+                    x += comm.allreduce(inner)
+                if outer == 2:
+                    return x
+
+        x = warm_up(1)
+        for batch in tg.steps(Batches()):
+            x = 2 * x + comm.allreduce(batch)
+            if batch == 1:
+                die_once()
+        say(x)
+    """
+    survives(tmp_path, source, "step 1")
+
+
 def test_the_snapshots_of_a_lost_host_come_from_its_backup(tmp_path):
     options = {"ranks": 4, "ranks_per_host": 2, "backups": 1, "lease_s": 2, "faults": "kill-host rank=2 step=7"}
     survives(tmp_path, SUMS, "step 7", **options)
