@@ -125,6 +125,8 @@ class Where:
         True if some host gets more ranks than cores, even if the other numbers do not show it.
     slots
         Number of ranks for each host. Empty: the launcher chooses the hosts.
+    exceeds_slots
+        True if these are more than the batch system has given to the job.
     hosts
         Number of hosts.
     in_slurm
@@ -138,6 +140,7 @@ class Where:
     is_confined: bool = False
     oversubscribed: bool = False
     slots: Mapping[str, int] = field(default_factory=dict)
+    exceeds_slots: bool = False
     hosts: int = 1
     in_slurm: bool = False
     again: bool = False
@@ -202,6 +205,8 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
         words += ["--mca", "btl", excluded_components(where.ranks)]
     if where.slots:
         words += ["--host", ",".join(f"{host}:{slots}" for host, slots in where.slots.items())]
+        if where.exceeds_slots and not _PLACES_RANKS.search(option_text):
+            words += ["--oversubscribe"]  # Open MPI takes the slots from Slurm, whatever --host says
     elif (where.is_crowded or (is_here and not where.in_slurm)) and not _PLACES_RANKS.search(option_text):
         # Open MPI may count fewer cores than we do. The option changes nothing if it finds enough.
         words += ["--oversubscribe"]

@@ -126,7 +126,8 @@ def where(given: slurm.Allocation | None, ranks: int | None, attempt: int, *, ne
         )
     slots = {host: given.slots[host] for host in live}
     _say(f"{len(live)} of {len(given.slots)} hosts answer: {', '.join(live) or 'none'}")
-    if needs_all and live and sum(slots.values()) < wanted:
+    exceeds_slots = needs_all and 0 < sum(slots.values()) < wanted
+    if exceeds_slots:
         _say(f"the program needs all its {wanted} ranks, so they share {sum(slots.values())} CPUs, and are slower")
         slots, oversubscribed = dict.fromkeys(live, -(-wanted // len(live))), True
     return Where(
@@ -134,6 +135,7 @@ def where(given: slurm.Allocation | None, ranks: int | None, attempt: int, *, ne
         cores=cores,
         oversubscribed=oversubscribed,
         slots=slots,
+        exceeds_slots=exceeds_slots,
         hosts=max(len(slots), 1),
         in_slurm=True,
         again=True,
