@@ -44,6 +44,7 @@ def test_after_a_job_the_interpreter_is_as_it_was(tmp_path):
         from mpi4py.util import pkl5
         import taskgraph as tg
 
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a test may run where it is ignored
         handler = logging.FileHandler("log", "w")
         logging.getLogger().addHandler(handler)
 

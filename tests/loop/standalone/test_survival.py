@@ -136,6 +136,7 @@ def test_the_snapshots_of_a_lost_host_come_from_its_backup(tmp_path):
     survives(tmp_path, SUMS, "step 7", **options)
 
 
+@pytest.mark.soak
 def test_it_survives_without_ulfm(tmp_path):
     survives(tmp_path, SUMS, "step 7", flags=["--no-ulfm"], faults="kill rank=0 step=7")
 
@@ -208,6 +209,7 @@ def test_an_active_request_puts_the_boundary_off(tmp_path):
     assert re.search(r"cannot be saved now.*request is .* a message is on its way", done.stderr)
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("phase", ["commit.exiting", "snapshot.complete"])
 def test_a_death_within_the_engine_is_survived(tmp_path, phase):
     step = "" if phase == "commit.exiting" else "step=5"
