@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 
 from greenlet import getcurrent, greenlet
 
+from taskgraph import trace
 from taskgraph.ids import Epoch
 from taskgraph.loop.state.packed import Large
 from taskgraph.program.context import Context
@@ -106,6 +107,7 @@ class Engine(Task):
 
     def init(self, framework: Framework) -> None:
         """Declare the state."""
+        trace.reached("step", (-1, -1))  # faults count steps from now on, and not the epochs before the first one
         framework.parts = self._parts
 
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
