@@ -21,7 +21,8 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.backends.warming import Warming, in_background, populate, remove
+from taskgraph._native.mapped_file import MappedFile
+from taskgraph.backends.pages import Warming, in_background, populate, provide, remove
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 
@@ -108,12 +109,12 @@ class SlotFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._mapped: dict[int, mmap.mmap] = {}
+        self._mapped: dict[int, MappedFile] = {}
         self._own = -1
         self._end = self._allocated = self._size = 0
         self._free: dict[int, list[Memory]] = {}
 
-    def map(self, memory: Memory) -> mmap.mmap:
+    def map(self, memory: Memory) -> MappedFile:
         """Return a mapped file that contains this memory.
 
         Raises
@@ -127,7 +128,7 @@ class SlotFiles:
         mapped = self._mapped.get(memory.file)
         if mapped is None or len(mapped) < end:
             with _opened(self._path(memory.file)) as descriptor:
-                mapped = mmap.mmap(descriptor, 0)
+                mapped = MappedFile(descriptor)
             if len(mapped) < end:
                 raise ValueError(f"{self._path(memory.file)} has {len(mapped)} bytes, not {end}")
             self._mapped[memory.file] = mapped
@@ -150,7 +151,7 @@ class SlotFiles:
         start = self._allocated
         self._end = self._allocated = start + size
         with _opened(self._path(self._own)) as descriptor:
-            self._lengthen(descriptor)
+            self._lengthen(descriptor, self._end)
         return Memory(self._own, start, size)
 
     def allocate(self, size: int) -> Memory:
@@ -180,18 +181,23 @@ class SlotFiles:
     def _extend(self, end: int) -> None:
         """Reserve memory of the own file up to this offset. If there is none, fail here, and not with SIGBUS later."""
         end = -(-end // _STEP) * _STEP
+        added = Memory(self._own, self._allocated, end - self._allocated)
         with _opened(self._path(self._own)) as descriptor:
             try:
-                os.posix_fallocate(descriptor, self._allocated, end - self._allocated)
+                self._lengthen(descriptor, end)
+                if added.size < _LONG:
+                    os.posix_fallocate(descriptor, added.start, added.size)
+                else:
+                    provide(descriptor, self.map(added), added.start, added.size)
             except OSError as error:
-                raise no_room(self._directory, end - self._allocated, str(error.strerror)) from error
-            self._allocated = end
-            self._lengthen(descriptor)
+                raise no_room(self._directory, added.size, str(error.strerror)) from error
+        self._allocated = end
 
-    def _lengthen(self, descriptor: int) -> None:
-        if self._allocated > self._size:
-            self._size = max(2 * self._allocated, _FIRST_SIZE)
-            os.ftruncate(descriptor, self._size)
+    def _lengthen(self, descriptor: int, end: int) -> None:
+        if end > self._size:
+            size = max(2 * end, _FIRST_SIZE)
+            os.ftruncate(descriptor, size)
+            self._size = size
 
     def release(self, memory: Memory) -> None:
         """Take back memory that no slot refers to any more."""

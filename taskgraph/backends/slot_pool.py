@@ -24,7 +24,7 @@ from taskgraph._native.blocks import Blocks
 from taskgraph.backends.slot_file import Form, Memory, StoredSnapshot, free_bytes, no_room
 from taskgraph.backends.slot_space import check_space, claim_space
 from taskgraph.backends.slots import SlotDir, owner_is_gone
-from taskgraph.backends.warming import Warming
+from taskgraph.backends.pages import Warming
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.program.framework import LARGE_STATE

@@ -1,0 +1,110 @@
+"""Get the pages of a slot, and give them back.
+
+To clear and map small pages takes the kernel seven times as long as a copy into them, and huge ones twice as long.
+"""
+
+from __future__ import annotations
+
+import functools
+import mmap
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from taskgraph._native.mapped_file import HUGE_PAGE, MappedFile
+
+_MADV_POPULATE_WRITE = 23
+_MADV_COLLAPSE = 25
+_PIECE = 16 << 20
+"""While the kernel maps a piece, no other thread can allocate a large array. After each, this one waits for the GIL."""
+
+
+def populate(mapped: MappedFile, start: int, size: int) -> None:
+    """Map the pages of a range that the file has. Linux before 5.14 maps them one by one, when they are written."""
+    first = start // mmap.PAGESIZE * mmap.PAGESIZE
+    mapped.advise(_MADV_POPULATE_WRITE, first, start + size - first)
+
+
+def remove(mapped: MappedFile, start: int, size: int) -> None:
+    """Give whole pages back. Not every filesystem can do this: then they stay allocated."""
+    mapped.advise(mmap.MADV_REMOVE, start, size)
+
+
+def provide(descriptor: int, mapped: MappedFile, start: int, size: int, cancel: threading.Event | None = None) -> None:
+    """Allocate and map whole pages of a file. If there is no room for all, give them back and raise OSError."""
+    at, may_be_huge = start, has_huge_pages()
+    while at < start + size and not (cancel and cancel.is_set()):
+        end = min((at // _PIECE + 1) * _PIECE, start + size)
+        may_be_huge = may_be_huge and _make_huge(mapped, at, end)
+        try:
+            os.posix_fallocate(descriptor, at, end - at)  # fail here, and not with SIGBUS later
+        except OSError:
+            remove(mapped, start, end - start)
+            raise
+        populate(mapped, at, end - at)
+        at = end
+
+
+@functools.cache
+def has_huge_pages(settings: Path = Path("/sys/kernel/mm/transparent_hugepage")) -> bool:
+    """Return whether this host has huge pages of the usual size, and its administrator has not turned them off."""
+    try:
+        size, mode = ((settings / name).read_text(encoding="ascii") for name in ("hpage_pmd_size", "enabled"))
+    except OSError:
+        return False
+    return int(size) == HUGE_PAGE and "[never]" not in mode
+
+
+def _make_huge(mapped: MappedFile, start: int, end: int) -> bool:
+    """Give a range the huge pages that fit into it. Return False if the kernel has none, or is older than 6.1."""
+    pages = range(-(-start // HUGE_PAGE) * HUGE_PAGE, end // HUGE_PAGE * HUGE_PAGE, HUGE_PAGE)
+    if not all(mapped.advise(_MADV_POPULATE_WRITE, page, mmap.PAGESIZE) for page in pages):  # it skips empty ones
+        return False
+    return not pages or mapped.advise(_MADV_COLLAPSE, pages.start, len(pages) * HUGE_PAGE)
+
+
+def in_background(function: Callable[[], object]) -> threading.Thread:
+    """Call a function in a thread that does not keep the process from ending."""
+    thread = threading.Thread(target=function, name="taskgraph-slots", daemon=True)
+    thread.start()
+    return thread
+
+
+class Warming:
+    """Allocates and maps a range of a file in a thread, while the program computes.
+
+    Parameters
+    ----------
+    descriptor
+        The open file. It is closed afterwards.
+    """
+
+    def __init__(self, descriptor: int, mapped: MappedFile, start: int, size: int) -> None:
+        self._error: OSError | None = None
+        self._cancel = threading.Event()
+        self._thread = in_background(lambda: self._run(descriptor, mapped, start, size))
+
+    def _run(self, descriptor: int, mapped: MappedFile, start: int, size: int) -> None:
+        try:
+            provide(descriptor, mapped, start, size, self._cancel)
+        except OSError as error:
+            self._error = error
+        finally:
+            os.close(descriptor)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `wait` returns at once."""
+        return not self._thread.is_alive()
+
+    def wait(self) -> None:
+        """Wait until all pages are there. Raises OSError if there is no room for them."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+
+    def cancel(self) -> None:
+        """Stop, and wait until the thread no longer touches the range."""
+        self._cancel.set()
+        self._thread.join()
