@@ -58,8 +58,8 @@ def write(folder, source):
     return folder / "script.py"
 
 
-def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, **options):
-    """Start a script by `taskgraph run`, or by Python itself if `ranks` is None."""
+def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, within=(), **options):
+    """Start a script by `taskgraph run`, or by Python itself if `ranks` is None. `within` goes before that command."""
     home = Path(tempfile.mkdtemp(prefix="steps-"))
     (home / "tmp").mkdir()
     environ = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex} | (env or {})
@@ -67,7 +67,8 @@ def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, **options):
     environ["TORCHINDUCTOR_CACHE_DIR"] = str(home / "torch")
     environ |= {"OMPI_MCA_btl": "self"} if ranks is None else {}  # else a process by itself leaves a file of Open MPI
     launcher = [] if ranks is None else ["-m", "taskgraph", "run", "-n", str(ranks), *flags]
-    return Running([sys.executable, *launcher, str(script), *map(str, arguments)], environ, home, cwd or script.parent)
+    command = [*within, sys.executable, *launcher, str(script), *map(str, arguments)]
+    return Running(command, environ, home, cwd or script.parent)
 
 
 def run(script, *arguments, **options):

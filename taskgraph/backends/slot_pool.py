@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
-from taskgraph.backends.slot_file import Form, Memory, StoredSnapshot, free_bytes, no_room
-from taskgraph.backends.slot_space import check_space, claim_space
-from taskgraph.backends.slots import SlotDir, owner_is_gone
 from taskgraph.backends.pages import Warming
+from taskgraph.backends.slot_file import Form, Memory, StoredSnapshot, free_bytes, no_room
+from taskgraph.backends.slot_space import check_space, claim_space, claim_space_to_resume
+from taskgraph.backends.slots import SlotDir, owner_is_gone
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.program.framework import LARGE_STATE
@@ -207,9 +207,14 @@ class SlotPool:
 
     # ---- for a large state ----
 
-    def claim(self, nbytes: int, copies: int) -> None:
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
         """Raise `UsageError` unless the host has room for so many snapshots of this size, beside those of others."""
-        claim_space(self._slots.path, self._task, nbytes, copies)
+        claim_space(self._slots.path, self._task, nbytes, copies, is_certain=is_certain)
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        """Raise `UsageError` unless the host has room for a task whose checkpoint has this size."""
+        if nbytes > LARGE_STATE:
+            claim_space_to_resume(self._slots.path, self._task, nbytes, 0 if has_variables else nbytes)
 
     @property
     def is_coming(self) -> bool:

@@ -18,35 +18,64 @@ _ELSE = (
 )
 
 
-def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int) -> None:
-    """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit."""
-    write_atomically(directory / f"claim-{task}", str(nbytes * copies))
-    claims = [int(path.read_text(encoding="utf-8")) for path in directory.glob("claim-*") if path.name[6:].isdigit()]
-    used = sum(512 * path.stat().st_blocks for path in directory.glob("slots-*"))
-    if lack := _lack(directory, sum(claims), used):
-        others = f", and {_size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
-        raise UsageError(
-            f"the state of task {task} has {_size(nbytes)}. This host needs {_size(nbytes * copies)} for {copies} "
-            f"snapshots of it{others}, but {lack}"
-        )
+def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:
+    """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit.
+
+    What tasks only may need is summed by itself, so that it takes no room from what they need.
+    """
+    used = _used(directory)
+    claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)
+    if lack := _lack(directory, sum(claims), used, used + available_memory()):
+        raise _refusal(task, nbytes, copies, claims, lack)
+
+
+def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: int) -> None:
+    """Do the same for two snapshots, before a checkpoint is read. The variables will need `unmade` more bytes.
+
+    Other tasks may be reading theirs already, so the most memory that any of them has found counts.
+    """
+    used = _used(directory)
+    memory = max(_share(directory, "found", task, used + available_memory()))
+    memory -= sum(_share(directory, "unmade", task, unmade))
+    claims = _share(directory, "claim", task, 2 * nbytes)
+    if lack := _lack(directory, sum(claims), used, memory):
+        raise _refusal(task, nbytes, 2, claims, lack)
 
 
 def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
     """Raise `UsageError` unless a slot fits. `used` of its bytes are there already."""
-    if lack := _lack(directory, nbytes, used):
+    if lack := _lack(directory, nbytes, used, used + available_memory()):
         raise UsageError(f"each of the two or three snapshots of task {task} needs {_size(nbytes)}, but {lack}")
 
 
-def _lack(directory: Path, nbytes: int, used: int) -> str:
-    """Say what is too small, and what to do. Empty: it fits."""
+def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
+    others = f", and {_size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
+    return UsageError(
+        f"the state of task {task} has {_size(nbytes)}. This host needs {_size(nbytes * copies)} for {copies} "
+        f"snapshots of it{others}, but {lack}"
+    )
+
+
+def _share(directory: Path, name: str, task: TaskId, number: int) -> list[int]:
+    """Give the other tasks of the host a number. Return those of all that have done so."""
+    write_atomically(directory / f"{name}-{task}", str(number))
+    return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]
+
+
+def _used(directory: Path) -> int:
+    return sum(512 * path.stat().st_blocks for path in directory.glob("slots-*"))
+
+
+def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
+    """Say what is too small, and what to do. Empty: it fits. `memory` includes the `used` bytes."""
     if nbytes > (room := used + free_bytes(directory)):
         return (
             f"{_mount_of(directory)} has room for {_size(room)} of its {_size(shutil.disk_usage(directory).total)}: "
             f"enlarge it (docker run --shm-size, mount -o remount,size=), {_ELSE}"
         )
-    if _is_in_memory(directory) and nbytes > (room := used + available_memory()):
+    if _is_in_memory(directory) and nbytes > memory:
         return (
-            f"only {_size(room)} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
+            f"only {_size(memory)} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
             f"container), {_ELSE}"
         )
     return ""

@@ -16,11 +16,12 @@ def is_large(state: Packed) -> bool:
     return state.nbytes > LARGE_STATE
 
 
-def claim(memory: SnapshotMemory, nbytes: int, config: Config, hosts: int) -> None:
+def claim(memory: SnapshotMemory, nbytes: int, config: Config, hosts: int, *, is_certain: bool = True) -> None:
     """Raise `UsageError` unless the host has room for the snapshots of a state."""
     backups = min(config.backups, hosts - 1)
     if nbytes > LARGE_STATE:
-        memory.claim(nbytes, (SLOTS if backups else 2) * (1 + backups) + (config.checkpoint is not None))
+        copies = (SLOTS if backups else 2) * (1 + backups) + (config.checkpoint is not None)
+        memory.claim(nbytes, copies, is_certain=is_certain)
 
 
 def is_ready(memory: SnapshotMemory, nbytes: int) -> bool:

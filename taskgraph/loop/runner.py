@@ -44,6 +44,7 @@ from taskgraph.loop.sizes import Sizes
 from taskgraph.loop.state import holdings, random_state
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import dumps
+from taskgraph.loop.state.snapshot import Growth
 from taskgraph.loop.steps import Steps
 from taskgraph.loop.task_state import TaskState
 from taskgraph.loop.transcript import Transcript
@@ -102,7 +103,7 @@ class Runner:
         self._config, self._seed = config, config.seed
         self.sizes, self._is_watched = Sizes(), bool(config.watch)
         self._lists_state = bool(config.list_state) and task_id == 0
-        self._has_warned = self._has_warned_of_state = False
+        self._has_warned = self._has_warned_of_state = self._claims_again = False
         if program.num_runs:  # a failure has undone all that the task has done
             program.restarted = program.restarted or time.time_ns()
         # Now, as the progress display may read `thread` and `count` before the engine has asked for anything.
@@ -315,6 +316,9 @@ class Runner:
         if self._is_watched:
             self.sizes.update(self._replay.trail.steps.sizes)
         self._has_warned_of_state = False
+        if self._claims_again and self.steps_before:
+            self._claims_again = False
+            self._claim(state.nbytes)
         is_ready = large_state.is_ready(self._parts.memory, state.nbytes + self._replay.trail.size)
         if not is_ready and self._may_put_off():
             return False
@@ -493,7 +497,7 @@ class Runner:
         if is_outermost:
             self._at_end = None
         if is_new and not self._replay.num_loops and self._program.num_runs <= len(self._scheduler.tasks):
-            self._claim(state.nbytes, steps.unchanged_bytes)
+            self._claim_at_start(state.nbytes, steps.growth())
         first = self._replay.begin_loop(steps, state)
         if is_outermost and is_new:
             self._steps_before_loop = self.mailbox.steps
@@ -505,14 +509,18 @@ class Runner:
         self._step_began = time.monotonic()
         return first
 
-    def _claim(self, nbytes: int, unchanged: int) -> None:
-        """Refuse a state that does not fit. Only the steps will show whether they change its large arrays."""
-        claim = partial(large_state.claim, self._parts.memory, config=self._config, hosts=len(set(self.hosts)))
+    def _claim_at_start(self, nbytes: int, growth: Growth) -> None:
+        """Refuse a state that does not fit. Of some large arrays only the steps will show whether they change."""
+        self._claim(nbytes + growth.certain)
+        self._claims_again = growth.possible > growth.certain
         try:
-            claim(nbytes + unchanged)
+            self._claim(nbytes + growth.possible, is_certain=False)
         except UsageError as error:
-            claim(nbytes)
-            log.warning("the job will end if its loop changes all its large arrays: %s", error)
+            if self._claims_again:
+                log.warning("the job will end if its loop changes all its large arrays: %s", error)
+
+    def _claim(self, nbytes: int, *, is_certain: bool = True) -> None:
+        large_state.claim(self._parts.memory, nbytes, self._config, len(set(self.hosts)), is_certain=is_certain)
 
     def _count_last_loop(self) -> None:
         """Add the steps of the loop that has ended. If it was left early, its last step has begun."""

@@ -31,8 +31,9 @@ from taskgraph.loop.sandbox.executors import wait_for_calls
 from taskgraph.loop.sandbox.recording import has_repeated_time
 from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Packed
-from taskgraph.loop.state.snapshot import LoopState
+from taskgraph.loop.state.snapshot import Growth, LoopState
 from taskgraph.loop.state.walk import SharedByTasks, Unkeepable
+from taskgraph.program.garbage import without_collections
 from taskgraph.program.inputs import differences
 from taskgraph.runtime.checkpoints.check import Sample
 
@@ -155,7 +156,7 @@ class Steps(StepIterator):
         names = variables_of_loops(self._frame.f_code, self._at)
         values = {name: self._frame.f_locals.get(name) for name in names}
         self.around = {name: one for name, one in values.items() if checksum_of_atoms((one,))}
-        with self._refusals():
+        with self._refusals(), without_collections():
             outer = self._task.innermost
             self._state = LoopState(
                 self._frame,
@@ -207,11 +208,10 @@ class Steps(StepIterator):
         elif error is not None:  # nobody would see it if `__del__` raised it
             self._task.fail(error)
 
-    @property
-    def unchanged_bytes(self) -> int:
-        """The size of the arrays that are stored only once the loop has changed them."""
+    def growth(self) -> Growth:
+        """Return what the first step adds to the state."""
         assert self._state is not None
-        return self._state.unchanged_bytes
+        return self._state.growth()
 
     @property
     def data_outside(self) -> dict[str, int]:

@@ -61,7 +61,7 @@ class LoopTask(Runner, Task):
     def init(self, framework: Framework) -> None:
         """Declare the state."""
         self._num_tasks = framework.num_tasks
-        framework.parts = self._parts = SavedParts(self._save, self._load)
+        framework.parts = self._parts = SavedParts(self._save, self._load, self._expect)
 
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
         """Take part in the next epoch, from boundary to boundary. The last task of each rank runs all of them."""
@@ -122,6 +122,10 @@ class LoopTask(Runner, Task):
         if self.waits_for_boundary and not (transcript is not None and transcript.has_more):
             self._replay.begin_transcript(now.time)
         return to_snapshot(now, self._places)
+
+    def _expect(self, nbytes: int) -> None:
+        if not self._program.num_runs:  # else the process still has the variables that it is about to drop
+            self._parts.memory.claim_to_resume(nbytes, has_variables=False)
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
         self._program.restarted = self._program.restarted or time.time_ns()

@@ -35,8 +35,11 @@ class SnapshotMemory(Protocol):
     def is_coming(self) -> bool:
         """Whether the memory that `is_ready` has asked for is still on its way."""
 
-    def claim(self, nbytes: int, copies: int) -> None:
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
         """Make sure that the host has room for so many snapshots of this size, beside those of its other tasks."""
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        """Make sure that it has room for a task whose checkpoint has this size, and which may have yet to start."""
 
     def is_ready(self, nbytes: int) -> bool:
         """Return True if a snapshot of this size would find its memory. If not, begin to get that."""
@@ -53,7 +56,10 @@ class _NoSnapshots:
 
     is_coming = False
 
-    def claim(self, nbytes: int, copies: int) -> None:
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
+        pass
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
         pass
 
     def is_ready(self, nbytes: int) -> bool:
@@ -73,11 +79,12 @@ class SavedParts:
     returned at the same position before, and only the blocks that differ are stored and sent.
 
     The second argument of `load` is True if they come from a checkpoint, which an earlier version of the program may
-    have written. The engine sets `memory`.
+    have written. Before these are read, `expect` gets their size. The engine sets `memory`.
     """
 
     save: Callable[[], Sequence[NDArray[Any] | bytes]]
     load: Callable[[Sequence[Stored], bool], None]
+    expect: Callable[[int], None] = lambda nbytes: None
     memory: SnapshotMemory = field(default_factory=_NoSnapshots)
 
 

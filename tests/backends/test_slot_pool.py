@@ -88,6 +88,24 @@ def test_the_tasks_of_a_host_are_refused_if_they_do_not_fit_together(slots, monk
         slot_space.claim_space(slots.path, 1, 100 * MIB, 2)
 
 
+def test_what_a_task_may_need_takes_no_room_from_another(slots, monkeypatch):
+    monkeypatch.setattr(slot_space, "free_bytes", lambda directory: 300 * MIB)
+    slot_space.claim_space(slots.path, 0, 100 * MIB, 2, is_certain=False)
+    slot_space.claim_space(slots.path, 1, 100 * MIB, 2)
+    with pytest.raises(UsageError, match="400 MiB with those of its other tasks"):
+        slot_space.claim_space(slots.path, 1, 100 * MIB, 2, is_certain=False)
+
+
+def test_a_resume_counts_the_variables_to_come_and_not_the_checkpoints_that_others_have_read(slots, monkeypatch):
+    left = iter([600 * MIB, 500 * MIB, 400 * MIB])
+    monkeypatch.setattr(slot_space, "available_memory", lambda: next(left))
+    monkeypatch.setattr(slot_space, "_is_in_memory", lambda directory: True)
+    for task in (0, 1):
+        slot_space.claim_space_to_resume(slots.path, task, 100 * MIB, 100 * MIB)
+    with pytest.raises(UsageError, match=r"600 MiB with those of its other tasks, but only 300 MiB of the job's mem"):
+        slot_space.claim_space_to_resume(slots.path, 2, 100 * MIB, 100 * MIB)
+
+
 def test_the_last_snapshot_serves_as_a_copy_beyond_its_commit(slots, writer):
     array = np.full(STATE, 7, np.uint8)
     writer.write(0, 0, [b"step", array])

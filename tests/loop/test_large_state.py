@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.loop.state.adapter import adapter_of, load_adapters
 from taskgraph.runtime.watch.frames import current_frames
 from tests.scripts import run, survives, write
 
@@ -83,6 +84,45 @@ def test_a_state_that_does_not_fit_is_refused_before_the_first_step(tmp_path):
     done = run(write(tmp_path, source))
     assert (done.status, done.stdout) == (1, ""), done
     assert re.search(rf"has {pieces * 256:,} MiB.* for 2 snapshots .* /dev/shm has room for .*shm-size", done.stderr)
+
+
+def test_tg_run_refuses_arrays_that_each_step_writes_to_before_the_first_step(tmp_path):
+    pieces = shutil.disk_usage("/dev/shm").total // 2**29 + 1
+    source = f"""
+        def main(comm):
+            fields = [np.zeros(2**28, np.uint8) for _ in range({pieces})]  # no page of them exists
+            for step in comm.steps(3):
+                print("a step")
+                for u in fields:
+                    u[step] = 1
+        tg.run(main, name="large")
+    """
+    done = run(write(tmp_path, source), ranks=1)
+    assert (done.status, done.stdout) == (1, ""), done
+    assert re.search(rf"has {pieces * 256:,} MiB.* for 2 snapshots .* /dev/shm has room for ", done.stderr), done
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [("AdamW", {}), ("Adam", {"amsgrad": True}), ("SGD", {}), ("SGD", {"momentum": 0.9}), ("Adagrad", {}),
+     ("RMSprop", {"centered": True, "momentum": 0.5}), ("NAdam", {}), ("Adadelta", {})],
+)  # fmt: skip
+def test_the_moments_of_a_torch_optimizer_are_known_before_its_first_step(name, options):
+    import torch
+
+    load_adapters()
+    model = torch.nn.Linear(30, 20)
+    model.bias.requires_grad_(False)
+    optimizer = getattr(torch.optim, name)(model.parameters(), **options)
+
+    def size():
+        return sum(one.nbytes for own in optimizer.state.values() for one in own.values() if one.ndim)
+
+    growth = adapter_of(type(optimizer)).growth
+    expected = size() + growth(optimizer)
+    model(torch.ones(30)).sum().backward()
+    optimizer.step()
+    assert (size(), growth(optimizer)) == (expected, 0)
 
 
 LOOP = """

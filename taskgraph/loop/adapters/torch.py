@@ -32,6 +32,9 @@ torch: Any = import_module("torch")
 _TABLES = "_backward_hooks", "_post_accumulate_grad_hooks"
 """The attributes of a tensor that `register_hook` and `register_post_accumulate_grad_hook` fill."""
 
+_MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta"), 2) | {"RMSprop": 1}
+"""How many tensors an optimizer keeps for each parameter, apart from those that its options ask for."""
+
 _LONGEST_SEED = 1 << 32
 """A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
 
@@ -387,6 +390,17 @@ def _size(tensor: Any) -> int:
     return 0 if is_without_shape(tensor) or tensor.layout != torch.strided else int(tensor.nbytes)
 
 
+def _growth(optimizer: Any) -> int:
+    """Return the size of the moments that an optimizer has yet to make."""
+    own = _MOMENTS.get(type(optimizer).__name__, 0) if type(optimizer).__module__.startswith("torch.") else 0
+    return sum(
+        _size(one) * (own + sum(bool(group.get(option)) for option in ("amsgrad", "momentum", "centered")))
+        for group in vars(optimizer).get("param_groups", ())
+        for one in group["params"]
+        if one.requires_grad and one not in optimizer.state
+    )
+
+
 def _determinism(module: Any, setter: Any) -> Accessors:
     return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
 
@@ -407,6 +421,7 @@ adapt(
     Adapter(
         reduce=lambda optimizer, _: reduce_by_attributes(optimizer),  # its own pickle leaves out its hooks
         named_state=lambda optimizer: dict(torch.optim.Optimizer.state_dict(optimizer)),
+        growth=_growth,
         by_attributes=True,
     ),
 )

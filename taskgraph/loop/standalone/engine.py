@@ -61,7 +61,7 @@ class Engine(Task):
         save: Callable[[], list[Large]],
         load: Callable[[Sequence[Stored], bool], None],
     ) -> None:
-        self._parts = SavedParts(save, load)
+        self._parts = SavedParts(save, load, lambda nbytes: self.memory.claim_to_resume(nbytes, has_variables=True))
         self._program, self._thread = getcurrent(), threading.get_ident()
         self._own = greenlet(lambda _: start())
 

@@ -29,6 +29,7 @@ from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.program.framework import LARGE_STATE
+from taskgraph.program.garbage import without_collections
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.record.activity import counts_as
 from taskgraph.runtime.checkpoints.check import Sample
@@ -154,11 +155,11 @@ class Loop:
             raise session.refusal
         if self._outer is None:
             session.files.begin_loop()
-        with self._refusals():
+        with self._refusals(), without_collections():
             self._state = Variables(self._frame, self._keep, self._scratch)
             nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
-                session.claim(nbytes)
+                session.claim(nbytes + self._state.growth().certain)
             self._start = Start.of((), self._state).encode()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE

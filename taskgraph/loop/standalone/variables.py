@@ -98,8 +98,11 @@ class Variables(LoopState):
                 used.add_code(code, frame.f_globals)
         values = [one.value for one in self._of_frames()]
         for _ in range(2):  # objects lead to methods, and these to further variables
-            roots = [Slot(str(at), one) for at, one in enumerate([*values, *used.values().values()])]
+            shared = used.values()
+            roots = [Slot(str(at), one) for at, one in enumerate([*values, *shared.values()])]
             used.add_functions(one.slot.value for one in entries_of(roots, {}, digests=False).values())
+            if used.values().keys() == shared.keys():
+                break
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
             used.add_module(module)
         slots = []

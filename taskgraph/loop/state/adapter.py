@@ -44,6 +44,8 @@ class Adapter(NamedTuple):
         Returns what readers of a checkpoint get in place of its attributes.
     digest, size
         For a tensor or a table: return a checksum of its data, and the number of its bytes.
+    growth
+        Returns how many bytes one gains in the next step, such as a new optimizer.
     arrays
         For a tensor: returns copies of its numbers.
     source
@@ -65,6 +67,7 @@ class Adapter(NamedTuple):
     named_state: Callable[[Any], Mapping[str, object] | None] | None = None
     digest: Callable[[Any], int] | None = None
     size: Callable[[Any], int] | None = None
+    growth: Callable[[Any], int] | None = None
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
     source: Callable[[Any], types.FunctionType | None] | None = None
     is_whole: bool = False

@@ -58,6 +58,9 @@ from taskgraph.loop.state.register import look_at_names
 from taskgraph.loop.state.table import with_table
 from taskgraph.loop.state.views import base_of, own_memory
 from taskgraph.loop.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
+from taskgraph.loop.state.writes import written_in_each_step
+from taskgraph.program.framework import LARGE_STATE
+from taskgraph.program.garbage import without_collections
 
 CONSTANT = 1 << 20
 """A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""
@@ -100,6 +103,13 @@ class Saved(NamedTuple):
     settings: Any
     hooks: Sequence[Any] = ()
     iterators: Sequence[tuple[Any, int]] = ()
+
+
+class Growth(NamedTuple):
+    """How many bytes the first step adds to a snapshot: at least, and if it changes all arrays that it could."""
+
+    certain: int
+    possible: int
 
 
 class LoopState:
@@ -274,6 +284,7 @@ class LoopState:
             for name, value in variables.items()
         }
 
+    @without_collections()
     def entries(self) -> dict[str, Entry]:
         """Return each value of the state by its path, with those outside of the function that the program uses."""
         variables = self._variables()
@@ -314,10 +325,12 @@ class LoopState:
         """Return a table of all objects that belong to the state."""
         return listing(self._variables(), (type(self._task),))
 
+    @without_collections()
     def sizes(self) -> dict[str, int]:
         """Return the bytes of each variable, with all that it leads to."""
         return sizes_of(_of_program(self._variables()), (type(self._task),))
 
+    @without_collections()
     def take(self, *, is_alone: bool = True, is_readable: bool = False) -> Packed:
         """Return the state as it is now. Its arrays are those of the program.
 
@@ -450,11 +463,15 @@ class LoopState:
             self._first.pop(path, None)
         self._memory = [path for path in self._memory if path in self._found]
 
-    @property
-    def unchanged_bytes(self) -> int:
-        """The size of the arrays that are not stored, and that the loop could change."""
-        arrays = (self._found[path][0] for path in self._first)
-        return sum(array.nbytes for array in arrays if array.flags.writeable)
+    def growth(self) -> Growth:
+        """Return what the next step adds to a snapshot. Call this at the head of the loop, after `take`."""
+        unchanged = {id(array): array for path in self._first if (array := self._found[path][0]).flags.writeable}
+        possible = sum(array.nbytes for array in unchanged.values())
+        arrays = written_in_each_step(self._frames[0]) if possible > LARGE_STATE else ()
+        written = {id(array if (base := base_of(array)) is None else base) for array in arrays}
+        adapters = ((adapter_of(type(value)).growth, value) for value, _ in self._found.values())
+        new = sum(growth(value) for growth, value in adapters if growth is not None)
+        return Growth(new + sum(unchanged[one].nbytes for one in written & unchanged.keys()), new + possible)
 
     def _is_same(self, path: str, value: Any) -> bool:
         """Return whether an array need not be stored. Once it has changed, it is stored for good."""

@@ -144,6 +144,8 @@ class CheckpointReader:
             arrays = [memory_of(array) for array in replica.arrays]
             if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")
+            if replica.framework.parts is not None:
+                replica.framework.parts.expect(sum(head.lengths))
             strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
             reader.fill([*arrays, *strings])
         return head, strings

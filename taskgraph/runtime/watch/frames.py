@@ -8,7 +8,6 @@ frame is read: that would change it.
 from __future__ import annotations
 
 import dis
-import gc
 import os
 import re
 import sys
@@ -16,10 +15,12 @@ import sysconfig
 import threading
 from bisect import bisect_right
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache, lru_cache
 from pathlib import Path
 from types import CodeType, FrameType
+
+from taskgraph.program.garbage import without_collections
 
 _COLLECTIVES = "allreduce|allgather|alltoall|barrier|bcast|exscan|reduce_scatter|neighbor_all|sendrecv"
 _WAITS = re.compile(
@@ -35,14 +36,9 @@ _NOT_OF_PROGRAM = (f"{Path(__file__).parents[2]}{os.sep}", sysconfig.get_path("s
 
 def current_frames() -> Mapping[int, FrameType]:
     """Return the innermost frame of each other thread."""
-    must_pause = sys.version_info < (3, 11, 9) and gc.isenabled()
-    if must_pause:
-        gc.disable()  # a collection within the call may block for ever (CPython's gh-106883)
-    try:
+    # A collection within the call may block for ever (CPython's gh-106883).
+    with without_collections() if sys.version_info < (3, 11, 9) else nullcontext():
         frames = sys._current_frames()
-    finally:
-        if must_pause:
-            gc.enable()
     del frames[threading.get_ident()]  # else all frames would be in a cycle, and keep their arrays alive
     return frames
 
