@@ -124,7 +124,9 @@ def run(figures, kind, size):
         detail = "first {:.3f} s, within {:.3f} s, last {:.3f} s; a copy {:.3f} s".format(*pauses, copy)
         show(figures, f"{name} longest pause", max(pauses) / copy, 3, detail)
         snapshots = sum(took_s > copy / 2 for took_s in own["snapshot"]) // 2
-        detail = f"{plain_s:.1f} s plain; {snapshots} snapshots; pauses {sum(own['pause']) / 2 / plain_s:.1%}"
+        step = statistics.median(own["step"]) / statistics.median(found["plain"]["step"])
+        paused, paging = (f"{sum(own[part]) / 2 / plain_s:.1%}" for part in ("pause", "pages"))
+        detail = f"{plain_s:.1f} s plain; {snapshots} snapshots; a step {step:.2f}; pauses {paused}; pages {paging}"
         show(figures, f"{name} time", loop_s / plain_s, 1.03, detail)
         detail = f"and {fixed_memory(way, kind) / MIB:.0f} MiB with any state"
         show(figures, f"{name} memory", states_more(peak(own), way, kind, size), 2.1, detail)

@@ -107,23 +107,25 @@ def time_a_copy(comm):
         say("copy", time.perf_counter() - began)
 
 
-def timed(function, name):
+def timed(function, name, clock=time.perf_counter):
     def call(*arguments, **keywords):
-        began = time.perf_counter()
+        began = clock()
         try:
             return function(*arguments, **keywords)
         finally:
-            say(name, time.perf_counter() - began)
+            say(name, clock() - began)
 
     return call
 
 
 if WAY != "plain":
     import taskgraph as tg
+    from taskgraph.backends import pages
     from taskgraph.backends.snapshot_writer import SnapshotWriter
     from taskgraph.loop.standalone import api
 
     SnapshotWriter.write = timed(SnapshotWriter.write, "snapshot")
+    pages.provide = timed(pages.provide, "pages", time.thread_time)
     api._Process._start = timed(
         api._Process._start, "start"
     )  # the first call of tg.steps starts the job, whatever the state is

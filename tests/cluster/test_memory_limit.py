@@ -38,9 +38,8 @@ class Group:
 
     def run(self, script, mib, **options):
         (self.path / "memory.limit_in_bytes").write_text(str(mib << 20))
-        done = run(
-            script, within=["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.path / "cgroup.procs")], **options
-        )
+        enter = "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.path / "cgroup.procs")
+        done = run(script, within=enter, **options)
         assert "oom_kill 0" in (self.path / "memory.oom_control").read_text(), done
         return done
 

@@ -165,6 +165,29 @@ def test_tg_run_survives_a_kill(loop):
     assert "1 failure survived" in done.stderr
 
 
+def test_a_task_that_waits_in_recv_gets_a_long_array_without_a_copy(tmp_path):
+    source = """
+        import tracemalloc
+        def main(comm):
+            u, extra = np.full(1 << 17, float(comm.rank)), []
+            for step in comm.steps(100):  # the first calls after a boundary are slow ones
+                if comm.rank == 1:
+                    comm.recv(source=0)
+                    comm.Send(u, 0)
+                    continue
+                tracemalloc.start()
+                comm.send("now", 1)
+                comm.Recv(u, 1)
+                extra.append(tracemalloc.get_traced_memory()[1] / u.nbytes)
+                tracemalloc.stop()
+            if comm.rank == 0:
+                print(u.min(), round(min(extra)))
+        tg.run(main, name="long")
+    """
+    done = run(write(tmp_path, source))
+    assert (done.status, done.stdout) == (0, "1.0 0\n"), done
+
+
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("ranks", [2, None, 4])
 def test_tasks_with_one_model_write_it_once_and_resume_on_any_number_of_processes(loop, ranks):

@@ -73,6 +73,7 @@ main()
         ("if step % 2:\n    u += 1", ""),
         ("if step % 2:\n    continue\nu += 1", ""),
         ("for _ in range(step):\n    u += 1", ""),
+        ("for field in solver.fields:\n    if step:\n        break\n    field += 1", ""),
         ("u = u[1:]", ""),
         ("u = u @ v[0]", ""),
         ("u = np.ones(3)\nu += 1", ""),

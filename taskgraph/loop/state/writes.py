@@ -22,7 +22,7 @@ from taskgraph.loop.state.attributes import attributes_of
 from taskgraph.loop.state.origin import is_of_program
 
 MOST_STATEMENTS = 2000
-"""The search ends after so many, which take some 50 ms."""
+"""The search ends after so many: the first step waits for it."""
 
 Variables: TypeAlias = Mapping[str, object]
 
