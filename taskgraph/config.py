@@ -7,6 +7,7 @@ such a variable is a typing mistake, and the job would silently run without the 
 
 from __future__ import annotations
 
+import difflib
 import operator
 import os
 import re
@@ -303,16 +304,11 @@ class Config:
         """
         if (directory := arguments.get("directory")) is not None:
             raise UsageError(f"directory={directory!r}: set TASKGRAPH_DIRECTORY instead, which the launcher reads too")
-        kinds = _kinds()
+        refuse_unknown(environ)
         values = {option: _plain(option, value) for option, value in arguments.items() if value is not None}
         given = values.keys() | (_INTERVALS if values.keys() & _INTERVALS else set())
         for variable, text in environ.items():
-            if not variable.startswith(PREFIX):
-                continue
-            option = variable.removeprefix(PREFIX).lower()
-            if option not in kinds or variable != variable.upper():
-                raise UsageError(f"{variable} is not an option; the options are {', '.join(_variables(kinds))}")
-            if option not in given:
+            if variable.startswith(PREFIX) and (option := variable.removeprefix(PREFIX).lower()) not in given:
                 values[option] = _parse(option, text)
         if isinstance(values.get("checkpoint_every"), timedelta) and "checkpoint_every_s" not in values:
             values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
@@ -328,6 +324,16 @@ class Config:
         return cls(**values)  # type: ignore[arg-type]
 
 
+def refuse_unknown(environ: Mapping[str, str]) -> None:
+    """Raise `UsageError` for a variable that begins like those of the options, and is none of them."""
+    known = sorted(PREFIX + option.upper() for option in _kinds())
+    for variable in environ:
+        if variable.startswith(PREFIX) and variable not in known:
+            close = difflib.get_close_matches(variable.upper(), known, n=1, cutoff=0.9)
+            way_out = f"write {close[0]}" if close else f"the options are {', '.join(known)}"
+            raise UsageError(f"{variable} is not an option; {way_out}")
+
+
 def from_environment(option: str, environ: Mapping[str, str]) -> Any:
     """Return the value that the environment has for an option; None if it has none."""
     variable = PREFIX + option.upper()
@@ -336,10 +342,6 @@ def from_environment(option: str, environ: Mapping[str, str]) -> Any:
 
 def _kinds() -> dict[str, str]:
     return {field.name: str(field.type) for field in fields(Config)}
-
-
-def _variables(options: Mapping[str, str]) -> list[str]:
-    return sorted(PREFIX + option.upper() for option in options)
 
 
 def _endpoints(text: str) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import click
 
 from taskgraph.backends import slurm
 from taskgraph.cli.driver import DriverCommand
+from taskgraph.config import refuse_unknown
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.supervisor.launch import Launch
@@ -134,6 +135,7 @@ def run(
     try:
         if not words:
             raise UsageError("no driver: name a Python file, or write the command after a double dash")
+        refuse_unknown(os.environ)  # once, and not in a traceback of each rank
         launch = Launch(
             program=words,
             environ=os.environ,

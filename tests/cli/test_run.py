@@ -101,6 +101,13 @@ def test_three_relaunches_without_progress_end_the_job_with_the_reason():
     assert re.search(r"3 relaunches in a row made no progress. Each time task \d was running", done.stderr), done
 
 
+def test_a_misspelt_variable_is_refused_once_and_before_the_launch():
+    with supervised([], env={"TASKGRAPH_CHECKPOINTS": "there"}) as job:
+        done = job.finish(LIMIT_S)
+    said = "Error: TASKGRAPH_CHECKPOINTS is not an option; write TASKGRAPH_CHECKPOINT\n"
+    assert (done.status, done.stderr) == (1, said), done
+
+
 def test_a_driver_that_fails_before_its_job_starts_is_not_launched_again(tmp_path):
     script = tmp_path / "driver.py"
     script.write_text("raise SystemExit(7)")
