@@ -77,15 +77,19 @@ def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_bes
 @click.argument("name", required=False)
 @_job
 def verify(url: str, name: str | None, job: str | None) -> None:
-    """Read all files of one checkpoint, or of all. The exit status is 1 if one is damaged or cannot be read."""
-    bad = 0
+    """Read all files of one checkpoint, or of all.
+
+    The exit status is 1 if one is damaged or cannot be read, or if none is complete.
+    """
+    good = bad = 0
     with _errors():
         for store, one in _chosen(url, job, name):
             found = _look(store, one, thoroughly=True)
             state = f"{len(found.sizes)} tasks, all right" if isinstance(found, Manifest) else found
+            good += isinstance(found, Manifest)
             bad += not isinstance(found, Manifest) and found != _INCOMPLETE
             click.echo(f"{store.job} {one}: {state}")
-    sys.exit(bool(bad))
+    sys.exit(bool(bad or not good))
 
 
 @checkpoint.command()
