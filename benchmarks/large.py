@@ -88,8 +88,8 @@ def short_plain(kind, size):
 
 
 def steps_for(kind, size, seconds):
-    """Return how many steps take so long. Those of a short run are slower, since they get their memory."""
-    return max(6, round(seconds / statistics.median(short_plain(kind, size)["step"])))
+    """Return how many steps take so long. Most of a short run are slower, since they get their memory."""
+    return max(6, round(seconds / min(short_plain(kind, size)["step"])))
 
 
 @functools.cache

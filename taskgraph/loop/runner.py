@@ -301,7 +301,7 @@ class Runner:
             with suppress(Exception):
                 stream.flush()
         self._program.warn_of_threads()
-        if self._parts.memory.is_coming and self._may_put_off():
+        if self._parts.memory.is_coming and self._puts_off():
             return False
         state = self._program.lost or self._replay.trail.steps.take_at_boundary()
         if isinstance(state, UsageError):
@@ -320,17 +320,20 @@ class Runner:
             self._claims_again = False
             self._claim(state.nbytes)
         is_ready = large_state.is_ready(self._parts.memory, state.nbytes + self._replay.trail.size)
-        if not is_ready and self._may_put_off():
+        if not is_ready and self._puts_off():
             return False
         self._scheduler.has_warm_slot = is_ready and large_state.is_large(state)
         self._taken = state
         self._register_logs()
         return True
 
-    def _may_put_off(self) -> bool:
-        """Return whether the task may go on while it gets the memory for its snapshot."""
+    def _puts_off(self) -> bool:
+        """Put the boundary off while the task gets the memory for its snapshot. Return False if it cannot wait."""
         is_urgent = self._scheduler.is_always_due or self._ctx.messenger.needs_boundary()
-        return not is_urgent and time.monotonic() - self._step_began < large_state.LONG_STEP_S
+        if is_urgent or time.monotonic() - self._step_began >= large_state.LONG_STEP_S:
+            return False
+        self._scheduler.put_off()
+        return True
 
     @counts_as("saving")
     def take_state_at_start(self) -> bool:

@@ -83,6 +83,8 @@ class Notice(IntEnum):
     """What the tasks of a rank wait for, in a deadlock, and which have ended. To the leader."""
     BOUNDARY_WANTED = 5
     """The next boundary shall come soon, for a checkpoint. To the leader."""
+    PUT_OFF = 6
+    """A task will not stop, since the memory for its snapshot is not there yet. To the leader."""
 
 
 class Runnable(Protocol):
@@ -163,7 +165,7 @@ class Scheduler:
         self.has_warm_slot, self._warm_cost = False, 0.0
         self._loss_limit: LossLimit | None = None
         self._stopped_at: float | None = None
-        self._stops_ahead = True
+        self._stops_ahead, self._is_put_off = True, False
         self._boundaries = 0
         self._limits = StepLimits()
         self._allowance = NEAR_STEPS
@@ -436,6 +438,13 @@ class Scheduler:
             self._messenger.let_steps_begin(min(until_due, UNASKED_S))
         task.mailbox.steps += 1
 
+    def put_off(self) -> None:
+        """Say that the boundary fails only because a task waits for its memory."""
+        if self._index:
+            self._tell(0, Notice.PUT_OFF, b"")
+        else:
+            self._is_put_off = True
+
     def _go_on_after_interrupt(self, task: Runnable) -> None:
         """Let the job go on, as a task has caught the interrupt and begins another step. Not if it has ended one."""
         if self.interrupt.uncaught is not None:
@@ -561,7 +570,9 @@ class Scheduler:
         self._allow(NEAR_STEPS)
         if self._index == 0:
             self._plan_boundary(LITTLE_OVERHEAD)
-            self._stops_ahead = not self._stops_ahead
+            if not self._is_put_off:  # the other way may help, although it may cost the time of a step
+                self._stops_ahead = not self._stops_ahead
+            self._is_put_off = False
 
     def _act_on_verdict(self) -> Quiescence | None:
         """Act on the state of the job. Return it if the epoch is over."""
@@ -669,6 +680,8 @@ class Scheduler:
                     self._reports += json.loads(message.value)
                 case Notice.BOUNDARY_WANTED:
                     self._due = 0.0
+                case Notice.PUT_OFF:
+                    self._is_put_off = True
         if self._is_probe_wanted and self._detector.probe is None and self._verdict is None:
             self._is_probe_wanted = False
             self._probe()

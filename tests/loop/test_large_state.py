@@ -165,6 +165,26 @@ def test_tg_run_survives_a_kill(loop):
     assert "1 failure survived" in done.stderr
 
 
+@pytest.mark.soak_except(1)
+@pytest.mark.parametrize("task", [0, 1])
+def test_boundaries_are_still_announced_a_step_ahead_when_a_task_has_waited_for_its_memory(tmp_path, task):
+    source = f"""
+        from taskgraph.loop import scheduler
+        scheduler.OVERHEAD = scheduler.LITTLE_OVERHEAD = 0
+        probe, announced = scheduler.Scheduler._probe, []
+        scheduler.Scheduler._probe = lambda self, *step: probe(self, *step) or announced.extend(step)
+        def main(comm):
+            u = np.ones(3_000_000 if comm.rank == {task} else 1)
+            for step in comm.steps(20):
+                u += comm.allreduce(step)
+                time.sleep(0.02)
+        tg.run(main, name="ahead")
+        say(min(announced or [0]) > 0)
+    """
+    done = run(write(tmp_path, source))
+    assert (done.status, done.stdout) == (0, "True\n"), done
+
+
 def test_a_task_that_waits_in_recv_gets_a_long_array_without_a_copy(tmp_path):
     source = """
         import tracemalloc
