@@ -24,6 +24,8 @@ from taskgraph.testing import mpirun
 PROGRAM = str(Path(__file__).resolve().with_name("large_program.py"))
 WAYS, MIB = ("steps", "run"), 1 << 20
 RUN_S = 15 if "short" in sys.argv else 60
+# Else glibc gives a share of the gradients back in each step, which differs from run to run, and the steps by a third.
+KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(1 << 34), "MALLOC_MMAP_THRESHOLD_": str(1 << 25)}
 
 
 def memory_of(job):
@@ -45,14 +47,14 @@ def processes_in(folder):
     return found
 
 
-def launch(way, kind, size, steps, event="", *, ranks=2, folder=None, flags=(), **options):
+def launch(way, kind, size, steps, event="", *, ranks=2, folder=None, flags=(), env=(), **options):
     """Run the program. Return the numbers that it has printed, by name; and its memory over time, as "memory"."""
     with tempfile.TemporaryDirectory() as temporary, tempfile.TemporaryFile("w+") as output:
         folder, arguments = folder or temporary, [PROGRAM, way, kind, str(size), str(steps)]
         supervised = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), *flags, *arguments]
         command = mpirun.command(ranks, arguments) if way == "plain" else supervised
         environ = mpirun.environment(psutil.Process().environ(), Path(temporary)) | {"LARGE": folder, "EVENT": event}
-        environ |= {f"TASKGRAPH_{name.upper()}": value for name, value in options.items()}
+        environ |= {f"TASKGRAPH_{name.upper()}": value for name, value in options.items()} | dict(env)
         found, before, job = collections.defaultdict(list), memory_of([]), []
         with subprocess.Popen(command, cwd=folder, env=environ, stdout=output, stderr=output) as launcher:
             for look in range(20_000):
@@ -116,7 +118,7 @@ def pauses_s(found):
 def run(figures, kind, size):
     """The plain run lies between the two others."""
     steps = steps_for(kind, size, RUN_S)
-    found = {way: launch(way, kind, size, steps) for way in ("steps", "plain", "run")}
+    found = {way: launch(way, kind, size, steps, env=KEEP_MEMORY) for way in ("steps", "plain", "run")}
     plain_s, copy = max(found["plain"]["loop"]), copy_s(size)
     for way in WAYS:
         name, own = f"{way} {kind} {size}:", found[way]
