@@ -141,9 +141,7 @@ def test_a_variable_that_is_no_number_is_named_with_its_text(option):
 
 @pytest.mark.parametrize("variable", ["TASKGRAPH_BACKUP", "TASKGRAPH_", "TASKGRAPH_backups", "TASKGRAPH_Backups"])
 def test_a_misspelt_variable_is_refused_and_the_right_ones_are_named(variable):
-    with pytest.raises(
-        UsageError, match=rf"^{variable} is not an option; .*TASKGRAPH_BACKUPS"
-    ):
+    with pytest.raises(UsageError, match=rf"^{variable} is not an option; .*TASKGRAPH_BACKUPS"):
         Config.from_env({variable: "1"}, **NEEDED)
 
 
