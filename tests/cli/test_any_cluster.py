@@ -44,6 +44,7 @@ def test_ulfm_on_a_network_that_it_cannot_use_is_refused():
     assert done.exit_code and "--ulfm does not work with pml ucx" in done.output
 
 
+@pytest.mark.soak
 def test_a_job_whose_files_are_removed_at_a_logout_says_so_and_goes_on_from_its_checkpoint(tmp_path):
     (files := tmp_path / "files").mkdir()
     env = {"TASKGRAPH_DIRECTORY": str(files), "TASKGRAPH_CHECKPOINT": str(tmp_path), "TASKGRAPH_CHECKPOINT_EVERY": "5"}

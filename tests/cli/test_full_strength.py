@@ -144,7 +144,7 @@ def test_a_job_that_stops_while_new_ranks_start_leaves_nothing(tmp_path, number)
     assert done.status == (STOPPED_EARLY if number else 0), done
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @pytest.mark.parametrize(("options", "steps"), [([], 45), (["--no-replace"], 200)], ids=["too late", "not wanted"])
 def test_without_a_replacement_the_slower_steps_count_as_lost(tmp_path, options, steps):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 step=35"}

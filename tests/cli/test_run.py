@@ -199,6 +199,7 @@ def wait_for_note(pid: int, limit_s: float = 3.0) -> bool:
     return False
 
 
+@pytest.mark.soak
 def test_a_launcher_that_hangs_after_the_job_is_ended_and_the_status_is_the_jobs(tmp_path):
     program = tmp_path / "stays.py"
     program.write_text(RING.read_text().replace("sys.exit(job.start())", STAYS))
