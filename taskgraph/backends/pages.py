@@ -1,6 +1,6 @@
 """Get the pages of a slot, and give them back.
 
-To clear and map small pages takes the kernel seven times as long as a copy into them, and huge ones twice as long.
+The kernel has to clear and map each page. For small pages that takes as long as seven copies, for huge ones as two.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def has_huge_pages(settings: Path = Path("/sys/kernel/mm/transparent_hugepage"))
 def _make_huge(mapped: MappedFile, start: int, end: int) -> bool:
     """Give a range the huge pages that fit into it. Return False if the kernel has none, or is older than 6.1."""
     pages = range(-(-start // HUGE_PAGE) * HUGE_PAGE, end // HUGE_PAGE * HUGE_PAGE, HUGE_PAGE)
-    if not all(mapped.advise(_MADV_POPULATE_WRITE, page, mmap.PAGESIZE) for page in pages):  # it skips empty ones
+    # The kernel makes a huge page only where there is a small one.
+    if not all(mapped.advise(_MADV_POPULATE_WRITE, page, mmap.PAGESIZE) for page in pages):
         return False
     return not pages or mapped.advise(_MADV_COLLAPSE, pages.start, len(pages) * HUGE_PAGE)
 

@@ -21,7 +21,7 @@ _ELSE = (
 def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:
     """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit.
 
-    What tasks only may need is summed by itself, so that it takes no room from what they need.
+    Claims that are not certain have a sum of their own, so that they take no room from the certain ones.
     """
     used = _used(directory)
     claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)

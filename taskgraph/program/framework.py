@@ -39,7 +39,7 @@ class SnapshotMemory(Protocol):
         """Make sure that the host has room for so many snapshots of this size, beside those of its other tasks."""
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
-        """Make sure that it has room for a task whose checkpoint has this size, and which may have yet to start."""
+        """Make sure that the host has room to resume from so many bytes, and for the variables if they are to come."""
 
     def is_ready(self, nbytes: int) -> bool:
         """Return True if a snapshot of this size would find its memory. If not, begin to get that."""

@@ -24,7 +24,7 @@ def main(comm, steps):
         {}
         if step == 2 and "STOP" in os.environ:
             os.kill(os.getpid(), signal.SIGUSR1)
-        time.sleep(0.3)
+        time.sleep(0.3)  # so that a signal arrives, and a slot gets its pages, before the loop ends
         comm.Barrier()
     return u[-1]
 """

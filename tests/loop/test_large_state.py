@@ -125,6 +125,19 @@ def test_the_moments_of_a_torch_optimizer_are_known_before_its_first_step(name, 
     assert (size(), growth(optimizer)) == (expected, 0)
 
 
+def test_a_torch_model_is_refused_before_the_first_step_for_the_moments_that_adamw_would_make(tmp_path):
+    pieces = shutil.disk_usage("/dev/shm").total // (5 * 2**28) + 1  # two snapshots of the weights alone would fit
+    source = f"""
+        import torch
+        optimizer = torch.optim.AdamW([torch.empty(2**26, requires_grad=True) for _ in range({pieces})])
+        for step in tg.steps(1):
+            print("a step", optimizer.defaults)
+    """
+    done = run(write(tmp_path, source), ranks=1)
+    assert (done.status, done.stdout) == (1, ""), done
+    assert f"has {3 * pieces * 256:,} MiB" in done.stderr, done
+
+
 LOOP = """
 import os, signal, time
 import numpy as np
