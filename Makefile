@@ -75,7 +75,7 @@ torch-test: build $(VENV)/.torch
 
 libraries-test: build $(VENV)/.torch
 	pip install --quiet jax tensorboard
-	$(PYTEST) -m '' tests/loop/standalone/test_steps_libraries.py
+	$(PYTEST) -m '' tests/loop/steps/test_steps_libraries.py
 	buildsystem/test-with-conda.sh $(VENV)/conda
 
 cluster-test: build

@@ -122,7 +122,7 @@ if WAY != "plain":
     import taskgraph as tg
     from taskgraph.backends import pages
     from taskgraph.backends.snapshot_writer import SnapshotWriter
-    from taskgraph.loop.standalone import api
+    from taskgraph.loop.steps import api
 
     SnapshotWriter.write = timed(SnapshotWriter.write, "snapshot")
     pages.provide = timed(pages.provide, "pages", time.thread_time)

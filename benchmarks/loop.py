@@ -32,7 +32,8 @@ import numpy as np
 from launch import as_ranks, report
 
 import taskgraph as tg
-from taskgraph.loop import scheduler
+from taskgraph.loop.run import scheduler
+from taskgraph.protocol import pacing
 
 SIZES = [8, 512, 4096, 16384, 65536, 1 << 18, 1 << 20, 1 << 22, 1 << 24, 1 << 26]
 FEWER = [8, 4096, 65536, 1 << 20]
@@ -272,7 +273,10 @@ def particles(comm, steps):
 
 
 def boundaries(options):
-    with mock.patch.multiple(scheduler, OVERHEAD=0, LITTLE_OVERHEAD=0, SHORTEST_S=0):  # as often as possible
+    with (
+        mock.patch.object(pacing, "WORK_PER_COST", 0),
+        mock.patch.object(scheduler, "SHORTEST_S", 0),
+    ):  # as often as possible
         found = tg.run(particles, args=(2 * (options.blocks + WARM_UP),), **JOB)
     if found is None:
         return None

@@ -7,7 +7,7 @@ home=$(realpath "$1")
 
 TESTS=(
     tests/loop/test_{internals,liveness,purity,loop_generators,loop_yields,loop_variables,loop_kills,corpus,writes}.py
-    tests/loop/standalone/test_survival.py
+    tests/loop/steps/test_survival.py
     tests/native/test_{atoms,sets,memory}.py
     tests/runtime/test_same_everywhere.py
 )

@@ -13,4 +13,4 @@ cd "$home/source"
 unset VIRTUAL_ENV MPICC
 export PATH="$home/env/bin:$PATH" MPICH_CC=gcc CC=gcc
 pip install --quiet --no-build-isolation --editable . pytest pytest-timeout hypothesis
-python -m pytest -m '' tests/loop/standalone
+python -m pytest -m '' tests/loop/steps

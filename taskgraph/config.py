@@ -21,8 +21,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 from taskgraph.errors import UsageError
 from taskgraph.spelling import read_duration, read_switch
 
-Placement = Literal["buddy", "dedicated", "pinned"]
-"""``"pinned"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
+Placement = Literal["buddy", "dedicated", "steps"]
+"""``"steps"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
 Resuming = Literal["auto", "never", "require", "changed"]
@@ -326,7 +326,7 @@ class Config:
 
 def refuse_unknown(environ: Mapping[str, str]) -> None:
     """Raise `UsageError` for a variable that begins like those of the options, and is none of them."""
-    known = sorted(PREFIX + option.upper() for option in _kinds())
+    known = sorted(map(variable_of, _kinds()))
     for variable in environ:
         if variable.startswith(PREFIX) and variable not in known:
             close = difflib.get_close_matches(variable.upper(), known, n=1, cutoff=0.9)
@@ -334,9 +334,14 @@ def refuse_unknown(environ: Mapping[str, str]) -> None:
             raise UsageError(f"{variable} is not an option; {way_out}")
 
 
+def variable_of(option: str) -> str:
+    """Return the name of the environment variable that sets an option."""
+    return PREFIX + option.upper()
+
+
 def from_environment(option: str, environ: Mapping[str, str]) -> Any:
     """Return the value that the environment has for an option; None if it has none."""
-    variable = PREFIX + option.upper()
+    variable = variable_of(option)
     return _parse(option, environ[variable]) if variable in environ else None
 
 
@@ -384,7 +389,7 @@ def _parse(option: str, text: str, called: str | None = None) -> object:
     try:
         return int(text) if kind.startswith("int") else float(text)
     except ValueError:
-        raise UsageError(f"{called or PREFIX + option.upper()}={text!r} is not {_wanted(option)}") from None
+        raise UsageError(f"{called or variable_of(option)}={text!r} is not {_wanted(option)}") from None
 
 
 def _wanted(option: str) -> str:

@@ -11,13 +11,13 @@ from typing import Any, Protocol
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi_finalize import finalize_postponed
 from taskgraph.config import Config, Placement, Resuming
+from taskgraph.console import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.program.inputs import describe
 from taskgraph.program.task import Task
 from taskgraph.program.topology import Linkage, Topology
 from taskgraph.protocol.faults import Draw, Fault, parse
-from taskgraph.report import Reporter
 from taskgraph.runtime.alone import run_alone
 from taskgraph.runtime.checkpoints.same_name import has_finished, numbered
 from taskgraph.runtime.rank import exit  # noqa: F401  # it must register its exit handler before the program does
@@ -120,8 +120,8 @@ class Job:
             etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
             **options,
         )
-        if self.config.placement == "pinned":
-            raise UsageError("placement='pinned' is not one of buddy, dedicated")
+        if self.config.placement == "steps":
+            raise UsageError("placement='steps' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
         self._linkages: dict[str, Linkage] = {}

@@ -1,4 +1,4 @@
-"""Read values as people type them: ``yes``, ``OFF``, ``10m``, ``1h30m``."""
+"""Read values as people type them: ``yes``, ``OFF``, ``10m``, ``1h30m``. Write sizes as they read them."""
 
 from __future__ import annotations
 
@@ -32,3 +32,17 @@ def read_duration(text: str) -> float | None:
     if not terms or _TERM.sub("", text.lower()) or any(unit not in _UNITS for _, unit in terms):
         return None
     return sum(float(number) * _UNITS[unit] for number, unit in terms)
+
+
+def read_seconds(text: str) -> float | None:
+    """Return the same for a time that may also be a plain number of seconds, or ``HOURS:MM:SS``."""
+    text = re.sub(r"^(\d+):(\d\d):(\d\d)$", r"\1h\2m\3s", text.strip())
+    return read_duration(f"{text}s" if text[-1:].isdigit() or text.endswith(".") else text)
+
+
+def size(nbytes: float) -> str:
+    """Return ``512 B``, ``3.2 MiB`` or ``120 GiB``."""
+    units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
+    while nbytes >= 1000 and len(units) > 1:
+        nbytes, units = nbytes / 1024, units[1:]
+    return f"{nbytes:.1f} {units[0]}" if nbytes < 9.95 and units[0] != "B" else f"{nbytes:.0f} {units[0]}"

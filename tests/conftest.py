@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from taskgraph.loop.sandbox import audit
+from taskgraph.loop.state import audit
 from taskgraph.testing import spmd
 
 settings.register_profile("no time limits", deadline=None)  # a busy machine is no failure
@@ -33,7 +33,7 @@ class Jobs:
     """Starts real MPI jobs for one test, and remembers them."""
 
     def __init__(self) -> None:
-        self.started: list[spmd.Running] = []
+        self.started: list[spmd.RunningJob] = []
 
     def start(
         self,
@@ -45,7 +45,7 @@ class Jobs:
         ulfm: bool = False,
         flags: Sequence[str] = (),
         cwd: Path | None = None,
-    ) -> spmd.Running:
+    ) -> spmd.RunningJob:
         """Start a job, as `spmd.start` does."""
         job = spmd.start(program, ranks=ranks, args=args, env=env, ulfm=ulfm, flags=flags, cwd=cwd)
         self.started.append(job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from taskgraph.record.model import Channel, Event, Variable
-from taskgraph.testing.records import simulated_record
+from tests.records import simulated_record
 
 NAMES = [
     "</script><b>x</b>",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
-from taskgraph.testing.spmd import Running
+from taskgraph.testing.spmd import RunningJob
 
 LIMIT_S = 150.0
 _OF_HYDRA = r"(?s)\n=+\n=   BAD TERMINATION.*?debugging suggestions\n"  # MPICH's launcher prints this after a death
@@ -24,9 +24,10 @@ import os, signal, sys, time
 import numpy as np
 from mpi4py import MPI
 import taskgraph as tg
-from taskgraph.loop.standalone import pace
+from taskgraph.loop.steps import stride
+from taskgraph.protocol import pacing
 
-pace.GROWTH, pace.WORK_PER_COST = 1, 0
+stride.GROWTH, pacing.WORK_PER_COST = 1, 0
 if "PLAIN" in os.environ:
     tg.steps = lambda *what, **options: (
         iter(range(10**9)) if not what else range(*what) if type(what[0]) is int else what[0]
@@ -68,7 +69,7 @@ def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, within=(), 
     environ |= {"OMPI_MCA_btl": "self"} if ranks is None else {}  # else a process by itself leaves a file of Open MPI
     launcher = [] if ranks is None else ["-m", "taskgraph", "run", "-n", str(ranks), *flags]
     command = [*within, sys.executable, *launcher, str(script), *map(str, arguments)]
-    return Running(command, environ, home, cwd or script.parent)
+    return RunningJob(command, environ, home, cwd or script.parent)
 
 
 def run(script, *arguments, **options):

@@ -15,7 +15,7 @@ from pathlib import Path
 from taskgraph.backends.processes import Process, kill, read_stat
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER, processes
-from taskgraph.testing.spmd import Running
+from taskgraph.testing.spmd import RunningJob
 
 RING = Path(__file__).with_name("programs") / "ring.py"
 LIMIT_S = 90.0
@@ -29,17 +29,17 @@ def supervised(
     options: Sequence[str] = (),
     program: Path = RING,
     env: Mapping[str, str] | None = None,
-) -> Iterator[Running]:
+) -> Iterator[RunningJob]:
     """Start ``taskgraph run`` on a driver; whatever is left of it afterwards is ended."""
     home = Path(tempfile.mkdtemp(prefix="supervised-"))
     (home / "tmp").mkdir()
     command = [sys.executable, "-m", "taskgraph", "run", *(["-n", str(ranks)] if ranks else []), *options, str(program)]
     variables = {**mpirun.environment(os.environ, home / "tmp"), **(env or {}), MARKER: uuid.uuid4().hex}
-    with Running([*command, *map(str, arguments)], variables, home, None) as job:
+    with RunningJob([*command, *map(str, arguments)], variables, home, None) as job:
         yield job
 
 
-def launcher(job: Running, after: Process | None = None) -> Process:
+def launcher(job: RunningJob, after: Process | None = None) -> Process:
     """Return the launcher that the supervisor runs now, once it is another than `after`."""
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:
@@ -56,7 +56,7 @@ def _is_launcher(process: Process) -> bool:
     return stat is not None and not stat.name.startswith("python")
 
 
-def kill_launcher(job: Running, after: Process | None = None) -> Process:
+def kill_launcher(job: RunningJob, after: Process | None = None) -> Process:
     """Kill the launcher with -9."""
     found = launcher(job, after)
     assert kill(found)

@@ -98,7 +98,7 @@ def test_the_first_program_gives_the_same_weights_on_four_ranks_and_in_one_proce
 
 def test_the_programs_in_the_readme_print_what_the_readme_says(tmp_path):
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    programs = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[1:]  # the first is in loop/standalone
+    programs = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[1:]  # the first is in loop/steps
     runs = re.findall(r"\$ (mpirun .*?)\n(.*?)\n```", readme, re.DOTALL)
     assert len(programs) == len(runs) == 1
     for program, (command, printed) in zip(programs, runs, strict=True):

@@ -5,6 +5,9 @@ from __future__ import annotations
 import ast
 import graphlib
 import re
+import subprocess
+import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -21,10 +24,10 @@ LAYERS = (
     ("_native",),
     ("backends",),
     ("runtime",),
-    ("report",),
+    ("console",),
     ("job",),
     ("loop",),
-    ("testing", "doctor", "page"),
+    ("testing", "doctor", "report"),
     ("cli", "__main__"),
 )
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
@@ -144,20 +147,35 @@ def test_no_part_of_run_imports_a_higher_one():
     assert not upwards
 
 
-def test_no_part_of_loop_imports_a_higher_one():
-    parts = ("cpython", "state", "sandbox", "process")
+# The same within `taskgraph.loop`. Its last two parts do not import each other.
+PARTS_OF_LOOP = {"cpython": 0, "state": 1, "adapters": 2, "resume": 2, "steps": 3, "run": 3}
 
-    def level(module: str) -> int:
-        return next(
-            (at for at, part in enumerate(parts) if f"{module}.".startswith(f"taskgraph.loop.{part}.")), len(parts)
-        )
 
-    upwards = {
-        module
-        for module, others in imports().items()
-        if any(other.startswith("taskgraph.loop.") and level(other) > level(module) for other in others)
-    }
-    assert upwards <= {"taskgraph.loop.state.snapshot"}  # it also saves what a task owns of its process
+def test_no_part_of_loop_imports_a_higher_one_or_its_equal():
+    graph = {one: others for one, others in imports().items() if one.startswith("taskgraph.loop.")}
+    pairs = {(one, other) for one, others in graph.items() for other in others if other in graph}
+    parts = {pair: [module.split(".")[2] for module in pair] for pair in pairs}
+    assert not [
+        pair for pair, (own, used) in parts.items() if own != used and PARTS_OF_LOOP[used] >= PARTS_OF_LOOP[own]
+    ]
+
+
+def test_a_program_with_steps_loads_nothing_of_run_or_of_testing():
+    program = "import sys, taskgraph as tg\nfor _ in tg.steps(2): pass\nprint(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert "taskgraph.loop.steps.api" in done.stdout.split()
+    assert not re.findall(r"taskgraph\.(?:loop\.run|testing)\b\S*", done.stdout)
+
+
+def test_no_two_classes_have_the_same_name():
+    texts = (path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    counts = Counter(name for text in texts for name in re.findall(r"^class ([A-Z]\w*)", text, re.MULTILINE))
+    assert [name for name, count in counts.items() if count > 1] == ["Grid"]  # both are public
+
+
+def test_only_the_options_read_variables_of_taskgraph():
+    reads = re.compile(r"""\.get\("TASKGRAPH_|"TASKGRAPH_\w+" (not )?in |environ\["TASKGRAPH_\w+"\](?! =)""")
+    assert not [path.name for path in PACKAGE.rglob("*.py") if reads.search(path.read_text(encoding="utf-8"))]
 
 
 def test_only_one_part_of_loop_reads_bytecode():
@@ -165,7 +183,7 @@ def test_only_one_part_of_loop_reads_bytecode():
     assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
 
 
-ADAPTERS = {path.stem for path in (PACKAGE / "loop" / "adapters").glob("[!_]*.py")}
+ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*.py")}
 
 
 def test_only_its_adapter_names_a_library():
@@ -176,7 +194,7 @@ def test_only_its_adapter_names_a_library():
 
 
 def test_no_module_imports_an_adapter():
-    assert not [one for others in imports().values() for one in others if one.startswith("taskgraph.loop.adapters.")]
+    assert not [one for others in imports().values() for one in others if ".adapters." in one]
 
 
 def test_each_library_on_the_page_has_an_adapter():

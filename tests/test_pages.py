@@ -156,7 +156,7 @@ BLOCK
 if __name__ == "__main__":
     test_fit_survives()
 """,
-    'steps.md: results = h5py.File("results.h5", "a" if tg.resuming() else "w")': RESULTS,
+    'outputs.md: results = h5py.File("results.h5", "a" if tg.resuming() else "w")': RESULTS,
     'api.md: results = h5py.File("results.h5", "a" if tg.resuming() else "w")': RESULTS,
     'api.md: for step in tg.steps(1000, checkpoint="checkpoints"):': """
 from mpi4py import MPI

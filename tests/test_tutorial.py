@@ -14,7 +14,7 @@ import pytest
 
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
-from taskgraph.testing.spmd import Running
+from taskgraph.testing.spmd import RunningJob
 from tests.pages import ROOT, blocks
 
 BLOCKS = blocks(ROOT / "docs" / "tutorial.md")
@@ -34,7 +34,7 @@ def start(line, directory):
     while "=" in words[0]:
         env.update([words.pop(0).split("=", 1)])
     program = {"taskgraph": [sys.executable, "-m", "taskgraph"], "python": [sys.executable]}[words[0]]
-    return Running([*program, *words[1:]], env, home, directory)
+    return RunningJob([*program, *words[1:]], env, home, directory)
 
 
 def wait_for(file):

@@ -49,7 +49,7 @@ cdef enum:
     BETWEEN = 64                # sends between two polls
     LOOK_NS = 20000             # between two looks for messages before a step
     BRIEF_NS = 100000           # about the time that it takes to let another task run
-    FULL = 100                  # tags of messages to schedulers; those below belong to `taskgraph.loop.scheduler`
+    FULL = 100                  # tags of messages to schedulers; those below belong to `loop.run.scheduler`
     HAS_ROOM = 101
 
 cdef uint64_t MAIL = 1ULL << 63

@@ -29,7 +29,7 @@ PIECE = 16
 PIECE_BYTES = PIECE * BLOCK
 
 
-class Piece(NamedTuple):
+class BlockPiece(NamedTuple):
     """Consecutive blocks of a part, and the digest of their digests."""
 
     part: int
@@ -47,7 +47,7 @@ class Share(NamedTuple):
     task: TaskId
 
 
-class Run(NamedTuple):
+class BlockRun(NamedTuple):
     """Consecutive blocks of a part that are consecutive in the base too."""
 
     part: int
@@ -73,13 +73,13 @@ class BlockIndex:
         """Return the digests of all blocks, in their order."""
         return b"".join(digest for digests in self._digests for digest in digests)
 
-    def pieces(self) -> Iterator[Piece]:
+    def pieces(self) -> Iterator[BlockPiece]:
         """Yield the pieces of all parts."""
         return pieces_of(b"".join(digests) for digests in self._digests)
 
-    def find(self, later: BlockIndex, shares: Iterable[Share] = ()) -> tuple[Run, ...]:
+    def find(self, later: BlockIndex, shares: Iterable[Share] = ()) -> tuple[BlockRun, ...]:
         """Return the blocks of a later state that this one has too, in few runs, without the shares of others."""
-        runs: list[Run] = []
+        runs: list[BlockRun] = []
         wanted = [list(digests) for digests in later._digests]
         for part, block, blocks, _ in shares:
             wanted[part][block : block + blocks] = [b""] * blocks
@@ -92,7 +92,7 @@ class BlockIndex:
                 block += 1 if run is None else run.blocks
         return tuple(runs)
 
-    def _run(self, part: int, block: int, digests: list[bytes]) -> Run | None:
+    def _run(self, part: int, block: int, digests: list[bytes]) -> BlockRun | None:
         """Return the run that begins with a block, or None. Most blocks are where they were."""
         base = self._digests[part] if part < len(self._digests) else []
         place = (part, block) if digests[block : block + 1] == base[block : block + 1] else None
@@ -101,7 +101,7 @@ class BlockIndex:
             return None
         base = self._digests[place[0]][place[1] :]
         same = zip(digests[block:], base, strict=False)
-        return Run(part, block, sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], same)), *place)
+        return BlockRun(part, block, sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], same)), *place)
 
 
 def _digests(memory: Memory) -> list[bytes]:
@@ -109,12 +109,12 @@ def _digests(memory: Memory) -> list[bytes]:
     return [xxhash.xxh3_128_digest(view[at : at + BLOCK]) for at in range(0, len(view), BLOCK)]
 
 
-def pieces_of(digests: Iterable[bytes]) -> Iterator[Piece]:
+def pieces_of(digests: Iterable[bytes]) -> Iterator[BlockPiece]:
     """Yield the pieces of a state, given the digests of the blocks of each part."""
     for part, of_part in enumerate(digests):
         for at in range(0, len(of_part), PIECE * DIGEST):
             some = of_part[at : at + PIECE * DIGEST]
-            yield Piece(part, at // DIGEST, len(some) // DIGEST, xxhash.xxh3_128_digest(some))
+            yield BlockPiece(part, at // DIGEST, len(some) // DIGEST, xxhash.xxh3_128_digest(some))
 
 
 def holders_of(digests: Mapping[TaskId, bytes]) -> dict[bytes, list[TaskId]]:
@@ -126,7 +126,9 @@ def holders_of(digests: Mapping[TaskId, bytes]) -> dict[bytes, list[TaskId]]:
     return holders
 
 
-def shares_of(task: TaskId, pieces: Iterable[Piece], holders: Mapping[bytes, Sequence[TaskId]]) -> tuple[Share, ...]:
+def shares_of(
+    task: TaskId, pieces: Iterable[BlockPiece], holders: Mapping[bytes, Sequence[TaskId]]
+) -> tuple[Share, ...]:
     """Return the pieces of a task that others write. The digest of a piece chooses among its holders, evenly."""
     shares = []
     for part, block, blocks, digest in pieces:
@@ -135,9 +137,9 @@ def shares_of(task: TaskId, pieces: Iterable[Piece], holders: Mapping[bytes, Seq
     return tuple(share for share in shares if share.task != task)
 
 
-def own_ranges(lengths: Sequence[int], runs: Iterable[Run | Share]) -> Iterator[tuple[int, int, int]]:
+def own_ranges(lengths: Sequence[int], runs: Iterable[BlockRun | Share]) -> Iterator[tuple[int, int, int]]:
     """Yield what a file contains itself, in order: the number of a part, the first byte, and the one after the last."""
-    of_part: dict[int, list[Run | Share]] = {}
+    of_part: dict[int, list[BlockRun | Share]] = {}
     for run in sorted(runs):
         of_part.setdefault(run.part, []).append(run)
     for part, length in enumerate(lengths):
@@ -150,21 +152,21 @@ def own_ranges(lengths: Sequence[int], runs: Iterable[Run | Share]) -> Iterator[
             yield part, after, length
 
 
-def read_runs(fields: Any, lengths: Sequence[int]) -> tuple[Run, ...]:
+def read_runs(fields: Any, lengths: Sequence[int]) -> tuple[BlockRun, ...]:
     """Return runs from the head of a file. Raises ValueError if they overlap, or do not fit its parts."""
-    runs = tuple(Run(*map(int, numbers)) for numbers in fields)
+    runs = tuple(BlockRun(*map(int, numbers)) for numbers in fields)
     _check(runs, lengths)
     return runs
 
 
-def read_shares(fields: Any, lengths: Sequence[int], runs: Sequence[Run]) -> tuple[Share, ...]:
+def read_shares(fields: Any, lengths: Sequence[int], runs: Sequence[BlockRun]) -> tuple[Share, ...]:
     """Return shares from the head of a file. Raises ValueError like `read_runs`, and if they overlap its runs."""
     shares = tuple(sorted(Share(*map(int, numbers)) for numbers in fields))
     _check(sorted([*runs, *shares]), lengths)
     return shares
 
 
-def _check(runs: Iterable[Run | Share], lengths: Sequence[int]) -> None:
+def _check(runs: Iterable[BlockRun | Share], lengths: Sequence[int]) -> None:
     after = (0, 0)
     for run in runs:
         if (run.part, run.block) < after or run.part >= len(lengths) or min(run) < 0 or not run.blocks:

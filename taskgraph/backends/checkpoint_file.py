@@ -33,8 +33,8 @@ from taskgraph.backends.checkpoint_blocks import (
     BLOCK,
     DIGEST,
     BlockIndex,
+    BlockRun,
     Memory,
-    Run,
     Share,
     own_ranges,
     pieces_of,
@@ -51,7 +51,7 @@ _LEAD = struct.Struct("<8sQ")
 _CHECK = 16
 _CHUNK = 64 * BLOCK
 _MOST_HEAD = 64 << 20
-_Range = TypeVar("_Range", Run, Share)
+_Range = TypeVar("_Range", BlockRun, Share)
 
 
 class Stream(Protocol):
@@ -125,7 +125,7 @@ class Head:
     parts: tuple[Part, ...]
     lengths: tuple[int, ...]
     base: str = ""
-    runs: tuple[Run, ...] = ()
+    runs: tuple[BlockRun, ...] = ()
     shares: tuple[Share, ...] = ()
     format: int = 3
 

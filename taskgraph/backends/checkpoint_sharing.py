@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from taskgraph.backends.checkpoint_blocks import PIECE_BYTES, BlockIndex, Memory, Piece, holders_of, shares_of
+from taskgraph.backends.checkpoint_blocks import PIECE_BYTES, BlockIndex, BlockPiece, Memory, holders_of, shares_of
 from taskgraph.backends.checkpoint_file import WAITING, Head
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.ids import TaskId
@@ -59,7 +59,7 @@ class _Groups:
         self._store, self._name, self._deadline = store, name, deadline
         self._holders: dict[range, dict[bytes, list[TaskId]]] = {}
 
-    def with_shares(self, file: TaskFile, pieces: Sequence[Piece]) -> Head:
+    def with_shares(self, file: TaskFile, pieces: Sequence[BlockPiece]) -> Head:
         """Return the head of a file, without the pieces that other tasks write."""
         first = file.head.task // GROUP * GROUP
         group = range(first, min(first + GROUP, file.head.num_tasks))

@@ -16,7 +16,7 @@ from typing import Any
 
 from taskgraph.backends.coordinator import KeyEvent
 from taskgraph.backends.etcd_access import EtcdAccess
-from taskgraph.backends.etcd_channel import Answer, EtcdChannel, pauses_between_attempts
+from taskgraph.backends.etcd_channel import EtcdAnswer, EtcdChannel, pauses_between_attempts
 from taskgraph.backends.etcd_watch import EtcdWatch, EventQueue
 from taskgraph.errors import (
     CoordinatorError,
@@ -190,7 +190,7 @@ class EtcdCoordinator:
             self._channel.pause(next(pauses))
         raise CoordinatorUnreachable(self._endpoints, self._timeout_s, "other processes keep creating keys")
 
-    def _execute_if(self, conditions: Sequence[Any], operations: Sequence[Any], *, must_last: bool) -> Answer:
+    def _execute_if(self, conditions: Sequence[Any], operations: Sequence[Any], *, must_last: bool) -> EtcdAnswer:
         """Execute one transaction if the conditions hold. Raises RunReplaced or RunWiped if the run is not current."""
         rpc = self._rpc
         compare = [self._run_is_ours(), *conditions]
@@ -201,7 +201,7 @@ class EtcdCoordinator:
             self._check_run(answer.message.responses[0].response_range.kvs)
         return answer
 
-    def _call(self, method: str, request: Any, *, must_last: bool = True) -> Answer:
+    def _call(self, method: str, request: Any, *, must_last: bool = True) -> EtcdAnswer:
         """Call a method that writes, and record in `full` whether etcd has run out of space."""
         try:
             answer = (self._channel.call_lasting if must_last else self._channel.call)(method, request)

@@ -65,7 +65,7 @@ _PASSING = {
 }
 
 
-class Answer(NamedTuple):
+class EtcdAnswer(NamedTuple):
     """The response of etcd, and whether an earlier attempt may have been executed too."""
 
     message: Any
@@ -139,7 +139,7 @@ class EtcdChannel:
         self._answered = False
         self._closed = threading.Event()
 
-    def call(self, method: str, request: Any, *, timeout_s: float | None = None, once: bool = False) -> Answer:
+    def call(self, method: str, request: Any, *, timeout_s: float | None = None, once: bool = False) -> EtcdAnswer:
         """Call `method` until an endpoint answers.
 
         Parameters
@@ -169,7 +169,7 @@ class EtcdChannel:
             try:
                 message = self._attempt(endpoint, method, request, end)
                 self._answered = True
-                return Answer(message, failures > 0)
+                return EtcdAnswer(message, failures > 0)
             except grpc.RpcError as error:
                 self.failed(endpoint, error, method)
                 reason = describe(error)
@@ -185,7 +185,7 @@ class EtcdChannel:
             if round_over:
                 self._closed.wait(min(next(pauses), left))
 
-    def call_lasting(self, method: str, request: Any) -> Answer:
+    def call_lasting(self, method: str, request: Any) -> EtcdAnswer:
         """Call `method` like `call`, and return only when etcd can no longer lose the result."""
         end = time.monotonic() + self._access.timeout_s
         repeated = False
@@ -193,7 +193,7 @@ class EtcdChannel:
             answer = self.call(method, request, timeout_s=end - time.monotonic())
             repeated = repeated or answer.repeated
             if self.is_lasting(answer.message.header, timeout_s=end - time.monotonic()):
-                return Answer(answer.message, repeated)
+                return EtcdAnswer(answer.message, repeated)
             repeated = True
 
     def is_lasting(

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph.backends.processes import Process, ancestors, children, name
+from taskgraph.config import from_environment
 
 log = logging.getLogger(__name__)
 
@@ -181,7 +182,7 @@ def warn_of_mortality(ranks: int, environ: Mapping[str, str], argv: Sequence[str
 
     There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
     """
-    if ranks > 1 and not survives(environ) and not environ.get("TASKGRAPH_SUPERVISED"):
+    if ranks > 1 and not survives(environ) and not from_environment("supervised", environ):
         other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
         log.warning(
             "this job ends when one of its ranks dies; to survive that, start it with%s: %s",

@@ -1,6 +1,6 @@
 """The status of each rank of a host in shared memory, with the abort word that stops a rank whatever it is doing.
 
-The file lies in the host's directory. Each rank and the keeper map it. It has a line of 128 bytes for each rank, so no
+The file lies in the host's directory. Each rank and the keeper map it. It has a line of 256 bytes for each rank, so no
 two ranks share a cache line. A line consists of 8-byte integers::
 
     0        abort word: 0 = continue; g > 0 = all generations below g have ended; OVER = the job has ended
@@ -9,6 +9,7 @@ two ranks share a cache line. A line consists of 8-byte integers::
     3        the time when the rank entered that epoch, in ns since 1970; 0 = it has not entered one
     4 .. 7   reserved
     8 .. 15  the lifeline (`taskgraph._native.lifelines`)
+    16 .. 22 the `Counters` of a program with `taskgraph.steps`
 
 The rank itself writes 1 to 3, in compiled code (`taskgraph._native.channel.EpochRunner.mark_in`).
 
@@ -26,12 +27,13 @@ from pathlib import Path
 from taskgraph._native import lifelines
 from taskgraph.backends.files import create_shared, open_shared
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.departures import Counters
 
 OVER = -1
 """The abort word of a job that has ended. It is final."""
 
-LINE = 128
-_PROGRESS, _WORKING, _ENTERED, _LIFELINE = 1, 2, 3, 8
+LINE = 256
+_PROGRESS, _WORKING, _ENTERED, _LIFELINE, _COUNTERS = 1, 2, 3, 8, 16
 _WORDS = LINE // 8
 
 
@@ -109,6 +111,10 @@ class RankStatusTable:
     def progress_fields(self, index: int) -> memoryview:
         """Return the fields in which one rank records its progress: 1 to 7, as signed integers."""
         return self.buffer(index).cast("q")[_PROGRESS:_LIFELINE]
+
+    def counters(self, index: int) -> memoryview:
+        """Return the `Counters` of one rank, as signed integers that it writes."""
+        return self.buffer(index).cast("q")[_COUNTERS : _COUNTERS + len(Counters._fields)]
 
     def close(self) -> None:
         """Unmap the file. Memory that `buffer` has returned stays mapped until its last reference is gone."""

@@ -68,7 +68,7 @@ class Form:
         return (more == 0 or (self.is_open and more > 0)) and tuple(lengths[: len(self.sizes)]) == self.sizes
 
 
-class Memory(NamedTuple):
+class SlotMemory(NamedTuple):
     """The memory of one slot."""
 
     file: int
@@ -112,9 +112,9 @@ class SlotFiles:
         self._mapped: dict[int, MappedFile] = {}
         self._own = -1
         self._end = self._allocated = self._size = 0
-        self._free: dict[int, list[Memory]] = {}
+        self._free: dict[int, list[SlotMemory]] = {}
 
-    def map(self, memory: Memory) -> MappedFile:
+    def map(self, memory: SlotMemory) -> MappedFile:
         """Return a mapped file that contains this memory.
 
         Raises
@@ -134,17 +134,17 @@ class SlotFiles:
             self._mapped[memory.file] = mapped
         return mapped
 
-    def map_pages(self, memory: Memory) -> None:
+    def map_pages(self, memory: SlotMemory) -> None:
         """Map each page of some memory now. One by one, at the first write, this is slower."""
         if memory.size >= _STEP:
             populate(self.map(memory), memory.start, memory.size)
 
-    def warm(self, memory: Memory) -> Warming:
+    def warm(self, memory: SlotMemory) -> Warming:
         """Begin to allocate and to map each page of some memory."""
         mapped = self.map(memory)
         return Warming(_open(self._path(memory.file)), mapped, memory.start, memory.size)
 
-    def set_aside(self, size: int) -> Memory:
+    def set_aside(self, size: int) -> SlotMemory:
         """Return memory that no slot refers to, and that has no pages before `warm`. Its size is whole pages."""
         if self._own < 0:
             self._own = self._create()
@@ -152,9 +152,9 @@ class SlotFiles:
         self._end = self._allocated = start + size
         with _opened(self._path(self._own)) as descriptor:
             self._lengthen(descriptor, self._end)
-        return Memory(self._own, start, size)
+        return SlotMemory(self._own, start, size)
 
-    def allocate(self, size: int) -> Memory:
+    def allocate(self, size: int) -> SlotMemory:
         """Return memory that no slot refers to.
 
         Parameters
@@ -176,12 +176,12 @@ class SlotFiles:
         if end > self._allocated:
             self._extend(end)
         self._end = end
-        return Memory(self._own, start, size)
+        return SlotMemory(self._own, start, size)
 
     def _extend(self, end: int) -> None:
         """Reserve memory of the own file up to this offset. If there is none, fail here, and not with SIGBUS later."""
         end = -(-end // _STEP) * _STEP
-        added = Memory(self._own, self._allocated, end - self._allocated)
+        added = SlotMemory(self._own, self._allocated, end - self._allocated)
         with _opened(self._path(self._own)) as descriptor:
             try:
                 self._lengthen(descriptor, end)
@@ -199,7 +199,7 @@ class SlotFiles:
             os.ftruncate(descriptor, size)
             self._size = size
 
-    def release(self, memory: Memory) -> None:
+    def release(self, memory: SlotMemory) -> None:
         """Take back memory that no slot refers to any more."""
         first = -(-memory.start // _PAGE) * _PAGE
         pages = (memory.start + memory.size) // _PAGE * _PAGE - first

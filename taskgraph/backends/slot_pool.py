@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph.backends.pages import Warming
-from taskgraph.backends.slot_file import Form, Memory, StoredSnapshot, free_bytes, no_room
+from taskgraph.backends.slot_file import Form, SlotMemory, StoredSnapshot, free_bytes, no_room
 from taskgraph.backends.slot_space import check_space, claim_space, claim_space_to_resume
 from taskgraph.backends.slots import SlotDir, owner_is_gone
 from taskgraph.errors import UsageError
@@ -157,10 +157,10 @@ class SlotPool:
             raise
         self._table.settle(index)
 
-    def _memory(self, index: int) -> Memory:
-        return Memory(*self._table.memory(index))
+    def _memory(self, index: int) -> SlotMemory:
+        return SlotMemory(*self._table.memory(index))
 
-    def _place(self, index: int, memory: Memory) -> Memory:
+    def _place(self, index: int, memory: SlotMemory) -> SlotMemory:
         before = self._memory(index)
         self._table.place(index, *memory)
         if before.size:

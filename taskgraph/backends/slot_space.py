@@ -11,6 +11,7 @@ from taskgraph.backends.memory import available_memory
 from taskgraph.backends.slot_file import free_bytes
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.spelling import size
 
 _ELSE = (
     "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or leave out what the program can make "
@@ -45,13 +46,13 @@ def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: in
 def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
     """Raise `UsageError` unless a slot fits. `used` of its bytes are there already."""
     if lack := _lack(directory, nbytes, used, used + available_memory()):
-        raise UsageError(f"each of the two or three snapshots of task {task} needs {_size(nbytes)}, but {lack}")
+        raise UsageError(f"each of the two or three snapshots of task {task} needs {size(nbytes)}, but {lack}")
 
 
 def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
-    others = f", and {_size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
+    others = f", and {size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
     return UsageError(
-        f"the state of task {task} has {_size(nbytes)}. This host needs {_size(nbytes * copies)} for {copies} "
+        f"the state of task {task} has {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
         f"snapshots of it{others}, but {lack}"
     )
 
@@ -69,13 +70,14 @@ def _used(directory: Path) -> int:
 def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
     """Say what is too small, and what to do. Empty: it fits. `memory` includes the `used` bytes."""
     if nbytes > (room := used + free_bytes(directory)):
+        total = shutil.disk_usage(directory).total
         return (
-            f"{_mount_of(directory)} has room for {_size(room)} of its {_size(shutil.disk_usage(directory).total)}: "
+            f"{_mount_of(directory)} has room for {size(max(room, 0))} of its {size(total)}: "
             f"enlarge it (docker run --shm-size, mount -o remount,size=), {_ELSE}"
         )
     if _is_in_memory(directory) and nbytes > memory:
         return (
-            f"only {_size(memory)} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
+            f"only {size(max(memory, 0))} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
             f"container), {_ELSE}"
         )
     return ""
@@ -88,7 +90,3 @@ def _mount_of(directory: Path) -> Path:
 def _is_in_memory(directory: Path) -> bool:
     mounts = (line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines())
     return {place: kind for _, place, kind, *_ in mounts}.get(str(_mount_of(directory.resolve()))) in ("tmpfs", "ramfs")
-
-
-def _size(nbytes: int) -> str:
-    return f"{max(nbytes, 0) / 2**20:,.0f} MiB"

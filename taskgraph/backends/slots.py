@@ -21,7 +21,7 @@ from taskgraph._native.blocks import Blocks
 from taskgraph._native.slots import SlotTable
 from taskgraph.backends.files import write_atomically
 from taskgraph.backends.processes import Process, alive
-from taskgraph.backends.slot_file import Memory, SlotFiles, StoredSnapshot
+from taskgraph.backends.slot_file import SlotFiles, SlotMemory, StoredSnapshot
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.replication import SLOTS
 
@@ -212,7 +212,7 @@ class SlotDir:
         return blocks if intact and self.table.is_whole(snapshot.slot, snapshot.cycle) else None
 
     def _blocks(self, snapshot: StoredSnapshot) -> Blocks | None:
-        memory = Memory(snapshot.file, snapshot.start, snapshot.size)
+        memory = SlotMemory(snapshot.file, snapshot.start, snapshot.size)
         try:
             return Blocks.stored(self.files.map(memory), *memory[1:], snapshot.block, snapshot.parts, snapshot.sizes)
         except (OSError, ValueError):
@@ -233,7 +233,7 @@ class SlotDir:
 
     def drop(self, index: int) -> None:
         """Give back a slot of this process that holds no complete snapshot, and its memory."""
-        memory = Memory(*self.table.memory(index))
+        memory = SlotMemory(*self.table.memory(index))
         self.table.place(index, 0, 0, 0)
         if memory.size:
             self.files.release(memory)

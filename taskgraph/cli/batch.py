@@ -12,31 +12,11 @@ from typing import Any
 
 import click
 
-from taskgraph.cli.batch_script import Request, pbs_script, slurm_script
+from taskgraph.cli.batch_script import BatchRequest, pbs_script, slurm_script
 from taskgraph.cli.driver import DriverCommand
-from taskgraph.cli.run import read_timeout
-from taskgraph.spelling import read_duration
+from taskgraph.cli.times import Seconds, read_time_limit
 
-_CLOCK = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
 _MEMORY = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt])(?:i?b|i)?|(\d+)")
-
-
-def _read_time(ctx: click.Context, param: click.Parameter, value: str) -> int:
-    """Return the seconds of a time with units, or of one as Slurm writes it."""
-    if seconds := read_duration(value):
-        return math.ceil(seconds)
-    if (match := _CLOCK.fullmatch(value.strip())) is None:
-        raise click.BadParameter(f"{value!r} is not a time limit: write minutes, 2h, 2:00:00, or 1-12:00:00")
-    days, *numbers = match.groups()
-    units = (3600, 60, 1) if days or numbers[2] else (60, 1, 0)
-    return 86400 * int(days or 0) + sum(unit * int(number or 0) for unit, number in zip(units, numbers, strict=True))
-
-
-def _read_warning(ctx: click.Context, param: click.Parameter, value: str) -> int:
-    seconds = read_duration(value) or read_duration(f"{value}s")
-    if seconds is None or seconds < 5:
-        raise click.BadParameter(f"{value!r} is not a time of at least 5 s: write seconds, or such as 10m")
-    return math.ceil(seconds)
 
 
 def _read_memory(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
@@ -67,14 +47,20 @@ _OPTIONS = [
     click.option("--memory", "--mem", "memory_mib", metavar="SIZE", callback=_read_memory, help="Of each host."),
     click.option("--gpus", metavar="[TYPE:]N", callback=_matching(r"([\w.-]+:)?\d+", "N or TYPE:N"), help="Per host."),
     click.option(
-        "--time", "time_s", default="1:00:00", show_default=True, callback=_read_time, help="Minutes, or such as 2h."
+        "--time",
+        "time_s",
+        default="1:00:00",
+        show_default=True,
+        callback=read_time_limit,
+        help="Minutes, or such as 2h.",
     ),
     click.option(
         "--warn",
         "warn_s",
         default="120",
         show_default=True,
-        callback=_read_warning,
+        type=Seconds(5),
+        callback=lambda ctx, param, seconds: math.ceil(seconds),
         help="How long before the time limit the job starts to write a checkpoint: seconds, or such as 10m.",
     ),
     click.option("--partition", "--queue", callback=_WORD, help="Partition or queue to submit to."),
@@ -97,20 +83,18 @@ _OPTIONS = [
     ),
     click.option("--checkpoint", help="Path or URL of the checkpoints. All hosts must reach it."),
     click.option("--backups", type=click.IntRange(0), help="Copies of each task's state on other hosts."),
-    click.option(
-        "--hang-timeout", metavar="TIME", callback=read_timeout, help="Relaunch after so long without a step."
-    ),
+    click.option("--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch after so long without a step."),
 ]
 
 
-def _script_command(system: str, write: Callable[[Request], str]) -> click.Command:
+def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.Command:
     @click.pass_context
     def script(ctx: click.Context, /, name: str | None, **options: Any) -> None:
         """Print a batch script for a driver."""
         words: Sequence[str] = ctx.obj
         if not words:
             raise click.UsageError("no driver: name a Python file")
-        request = Request(python=sys.executable, driver=words, name=name or job_name(words), **options)
+        request = BatchRequest(python=sys.executable, driver=words, name=name or job_name(words), **options)
         if system == "pbs" and 0 < request.time_s <= request.warn_s:
             raise click.UsageError(f"--warn {request.warn_s} leaves nothing of --time, {request.time_s} s: shorten it")
         if system == "pbs":
@@ -129,7 +113,7 @@ def _script_command(system: str, write: Callable[[Request], str]) -> click.Comma
     )(script)
 
 
-def _refuse_what_is_slurms(request: Request) -> None:
+def _refuse_what_is_slurms(request: BatchRequest) -> None:
     if request.gpus and ":" in request.gpus:
         raise click.UsageError(
             f"--gpus {request.gpus}: each PBS has its own name for the type. Give the number, and edit the script"
@@ -146,7 +130,7 @@ def job_name(words: Sequence[str]) -> str:
     return f"{stem}-{hashlib.sha256(case).hexdigest()[:6]}" if case else stem
 
 
-def _warnings(request: Request, ours: set[str], *, is_named: bool) -> list[str]:
+def _warnings(request: BatchRequest, ours: set[str], *, is_named: bool) -> list[str]:
     behind = [word.partition("=")[0] for word in request.driver[1:]]
     found = [
         f"{option} stands behind the driver, so the driver gets it. If it is meant for the job, put it before"

@@ -10,7 +10,7 @@ from taskgraph.protocol.ending import STOPPED_EARLY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class BatchRequest:
     """What the user asks for. The fields are the options of ``taskgraph slurm script``."""
 
     python: str
@@ -46,7 +46,7 @@ class Request:
         return shlex.join([self.python, "-m", "taskgraph", "run", *options, *spares, *hang, *self.driver])
 
 
-def slurm_script(request: Request) -> str:
+def slurm_script(request: BatchRequest) -> str:
     """Return a script for ``sbatch``."""
     directives = [
         f"--job-name={request.name}",
@@ -75,7 +75,7 @@ def slurm_script(request: Request) -> str:
     )
 
 
-def pbs_script(request: Request) -> str:
+def pbs_script(request: BatchRequest) -> str:
     """Return a script for the ``qsub`` of PBS Professional and OpenPBS."""
     chunk = [
         f"select={request.hosts + request.spare_hosts}",
@@ -130,7 +130,7 @@ def _limit(most: int) -> str:
     )
 
 
-def _environment(request: Request) -> str:
+def _environment(request: BatchRequest) -> str:
     checkpoint = request.checkpoint
     options = {"CHECKPOINT": checkpoint, "NAME": checkpoint and request.name, "BACKUPS": request.backups}
     return _lines(

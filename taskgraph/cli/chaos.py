@@ -13,6 +13,7 @@ from pathlib import Path
 
 import click
 
+from taskgraph.cli.times import Seconds
 from taskgraph.errors import TaskgraphError
 from taskgraph.testing.chaos import Driver, Reference, Trial, check_command, draws
 from taskgraph.testing.outputs import Outputs
@@ -57,7 +58,7 @@ class _Range(click.ParamType):  # type: ignore[type-arg]  # generic only in newe
 @click.option("--kills", default="1-5", show_default=True, type=_Range(), help="Failures in each run.")
 @click.option("--hosts", is_flag=True, help="Kill whole hosts too; define them with TASKGRAPH_RANKS_PER_HOST.")
 @click.option("--faults", multiple=True, help="Faults as in TASKGRAPH_FAULTS, instead of random ones; one run each.")
-@click.option("--timeout", default=120.0, show_default=True, help="Seconds after which a run counts as hung.")
+@click.option("--timeout", default="2m", show_default=True, type=Seconds(0), help="After so long a run counts as hung.")
 @click.option("--output", multiple=True, metavar="FILE", help="A file, directory or pattern that the driver writes.")
 @click.option(
     "--ignore", multiple=True, metavar="PATTERN", type=_Pattern(), help="Part of a line that may differ: a timing."

@@ -12,9 +12,10 @@ import click
 
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.run import program
+from taskgraph.cli.times import Seconds
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
-from taskgraph.testing.check import Check, Difference, Findings, Record
+from taskgraph.testing.check import Check, CheckRecord, Difference, Findings
 
 LOST, UNDECIDED = 1, 3
 _MOST = 8
@@ -40,7 +41,7 @@ class _Check(DriverCommand):
 @click.option("--steps", default=10, show_default=True, type=click.IntRange(1), help="Steps before the checkpoint.")
 @click.option("--ignore", multiple=True, metavar="PATH", help="A value that may differ, such as a measured time.")
 @click.option("--job", default=1, show_default=True, type=click.IntRange(1), help="Which job of the program to check.")
-@click.option("--timeout", default=600.0, show_default=True, help="Seconds that each run may take.")
+@click.option("--timeout", default="10m", show_default=True, type=Seconds(0), help="The time that each run may take.")
 @click.pass_context
 def check(ctx: click.Context, tasks: int | None, steps: int, ignore: Sequence[str], job: int, timeout: float) -> None:
     """Tell whether a checkpoint has all the state of a driver.
@@ -85,7 +86,7 @@ def _report(found: Findings) -> Iterator[str]:
         yield "The check cannot know of state that the program first uses later; --steps lets it go further."
 
 
-def _costs(record: Record) -> str:
+def _costs(record: CheckRecord) -> str:
     sizes, times = [size for size, _ in record.sizes.values()], [seconds for _, seconds in record.sizes.values()]
     return (
         f"state: {sum(sizes):,} bytes in {len(sizes)} task{'s' * (len(sizes) != 1)}; "

@@ -11,15 +11,16 @@ from pathlib import Path
 import click
 
 from taskgraph.cli.jobs import JOB, JOB_HELP, POLL_S, Found, errors, find_job
-from taskgraph.cli.run import read_timeout
+from taskgraph.cli.times import Seconds
 from taskgraph.errors import TaskgraphError
 from taskgraph.record.commands import WATCHED_S, Answer, Verb
 from taskgraph.record.model import Event
-from taskgraph.record.words import duration, printable, size
+from taskgraph.record.words import duration, printable
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.supervisor.requests import connected
 from taskgraph.runtime.watch.commands import carry_out
 from taskgraph.runtime.watch.places import HOST
+from taskgraph.spelling import size
 
 _ANSWER_S = 90.0
 """How long a job may take to answer, in seconds. Over NFS it may see a new file only after a minute."""
@@ -28,7 +29,7 @@ _TIMEOUT = click.option(
     metavar="TIME",
     default="15m",
     show_default=True,
-    callback=read_timeout,
+    type=Seconds(),
     help="How long to wait. Seconds, or such as 10m.",
 )
 

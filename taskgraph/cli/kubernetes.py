@@ -16,13 +16,13 @@ from taskgraph.backends.kubernetes import spelling
 from taskgraph.backends.kubernetes.identity import FIELDS
 from taskgraph.backends.kubernetes.manifest import VOLUME, Workload, as_yaml, objects
 from taskgraph.cli.driver import DriverCommand
-from taskgraph.cli.run import program, read_timeout
+from taskgraph.cli.run import program
+from taskgraph.cli.times import Seconds
 from taskgraph.config import PREFIX, Config
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.pods import FAILED
 from taskgraph.runtime.pod.main import run_pod
 from taskgraph.runtime.pod.plan import PodPlan
-from taskgraph.spelling import read_duration
 
 T = TypeVar("T")
 
@@ -67,21 +67,6 @@ def _pair(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _seconds(text: str) -> float:
-    if text.strip().lower() in ("forever", "inf"):
-        return math.inf
-    seconds = read_duration(f"{text}s" if text.strip()[-1:].isdigit() else text)
-    if seconds is None:
-        raise UsageError(f"{text!r} is not a time: write seconds, or such as 10m")
-    return seconds
-
-
-def _grace(text: str) -> int:
-    if not _SHORTEST_GRACE_S <= (seconds := _seconds(text)) <= 86400:
-        raise UsageError(f"{text!r} is not a time from {_SHORTEST_GRACE_S} s to a day")
-    return math.ceil(seconds)
-
-
 def _count(name: str, default: int | None, text: str, least: int = 1) -> Callable[[T], T]:
     return click.option(name, default=default, show_default=True, type=click.IntRange(least), metavar="N", help=text)  # type: ignore[return-value]
 
@@ -114,9 +99,19 @@ def kubernetes() -> None:
 @_option("--volume", "CLAIM", _existing, f"ReadWriteMany claim for checkpoints, mounted at {VOLUME}.")
 @click.option("--checkpoint", metavar="URL", help="Where checkpoints go: a URL, or a directory of the volume.")
 @_option("--queue", "NAME", _existing, "LocalQueue of Kueue that admits the job.")
-@_option("--grace", "TIME", _grace, "How long a pod may take to end, with a checkpoint.", default="120s")
-@_option("--patience", "TIME", _seconds, "Wait for a missing pod before shrinking. Default: 0; with GPUs 'forever'.")
-@click.option("--hang-timeout", metavar="TIME", callback=read_timeout, help="Relaunch after so long without a step.")
+@click.option(
+    "--grace",
+    type=Seconds(_SHORTEST_GRACE_S, 86400),
+    default="120s",
+    show_default=True,
+    help="How long a pod may take to end, with a checkpoint.",
+)
+@click.option(
+    "--patience",
+    type=Seconds(0, math.inf),
+    help="Wait for a missing pod before shrinking. Default: 0; with GPUs 'forever'.",
+)
+@click.option("--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch after so long without a step.")
 @click.option("--name", help="Name of the Job, and of its checkpoints. Default: that of the driver.")
 @_option("--namespace", "NAME", _existing, "Namespace. Default: that of kubectl.")
 @_option("--env", "NAME=VALUE", _pair, "Variable for all ranks. May be repeated.", multiple=True)
@@ -139,7 +134,7 @@ def manifest(ctx: click.Context, /, **given: Any) -> None:
     if given["queue"] and f"{PREFIX}CHECKPOINT" not in environ:
         _say("without --volume, --checkpoint or checkpoint= in the driver, a job that Kueue preempts begins again")
     patience_s = given["patience"] if given["patience"] is not None else math.inf if given["gpus"] else 0
-    options = [f"--pods={given['pods']}", f"--ranks={given['ranks']}", f"--grace={given['grace']}"]
+    options = [f"--pods={given['pods']}", f"--ranks={given['ranks']}", f"--grace={math.ceil(given['grace'])}"]
     options += [f"--patience={patience_s:g}"] * bool(patience_s) + ["--torch"] * given["torch"]
     options += [f"--hang-timeout={given['hang_timeout']}"] * bool(given["hang_timeout"])
     work = Workload(
@@ -148,7 +143,7 @@ def manifest(ctx: click.Context, /, **given: Any) -> None:
         pods=given["pods"],
         command=["taskgraph", "kubernetes", "pod", *options, "python", *words],
         cpus=given["cpus"] or str(given["ranks"] * given["threads"]),
-        grace_s=given["grace"],
+        grace_s=math.ceil(given["grace"]),
         user=given["user"],
         namespace=given["namespace"],
         environ=environ,

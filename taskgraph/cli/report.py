@@ -64,7 +64,7 @@ def _renderer() -> Callable[[Record], str]:
         raise click.ClickException(
             f"the report needs the extra `report` of taskgraph-mpi: pip install {' '.join(missing)}"
         )
-    from taskgraph.page.document import render
+    from taskgraph.report.document import render
 
     return render
 

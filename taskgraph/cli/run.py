@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import signal
 import sys
@@ -14,12 +13,12 @@ import click
 
 from taskgraph.backends import slurm
 from taskgraph.cli.driver import DriverCommand
+from taskgraph.cli.times import Seconds
 from taskgraph.config import refuse_unknown
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.supervisor import Supervisor
-from taskgraph.spelling import read_duration
 
 
 class _Launch(DriverCommand):
@@ -33,17 +32,6 @@ def program(words: Sequence[str]) -> list[str]:
     if not words or words[0] == "--":
         return list(words[1:])
     return [sys.executable, *words]
-
-
-def read_timeout(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    """Read a time of at least a second."""
-    if value is None:
-        return None
-    with_units = re.sub(r"^(\d+):(\d\d):(\d\d)$", r"\1h\2m\3s", value)
-    seconds = read_duration(with_units) or read_duration(f"{value}s")
-    if seconds is None or seconds < 1:
-        raise click.BadParameter(f"{value!r} is not a time of at least 1 s: write seconds, or such as 10m")
-    return seconds
 
 
 def _read_spares(ctx: click.Context, param: click.Parameter, value: str) -> int | list[str]:
@@ -85,14 +73,14 @@ LAUNCHER = click.option(
 @click.option(
     "--hang-timeout",
     metavar="TIME",
-    callback=read_timeout,
+    type=Seconds(),
     help="After so long without a step, print the stacks and launch the job again. Seconds, or such as 10m.",
 )
 @click.option("--checkpoint", metavar="PLACE", help="Path or URL of the checkpoints. Sets TASKGRAPH_CHECKPOINT.")
 @click.option("--record", metavar="FILE.json|DIR", help="Keep the record of the run there. Sets TASKGRAPH_RECORD.")
 @click.option("--requeue", is_flag=True, help="Let Slurm queue the job again if it stopped early, with a checkpoint.")
 @click.option("--torch", is_flag=True, help="Set RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT.")
-@click.option("--stop-after", metavar="TIME", callback=read_timeout, help="Stop with a checkpoint after: 90s, 2h.")
+@click.option("--stop-after", metavar="TIME", type=Seconds(), help="Stop with a checkpoint after: 90s, 2h.")
 @ULFM
 @LAUNCHER
 @click.option("--dry-run", is_flag=True, help="Print the hosts and the launch line, and do nothing.")

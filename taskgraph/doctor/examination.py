@@ -14,7 +14,8 @@ from typing import Any
 from taskgraph.backends.checkpoint_place import locate, without_login
 from taskgraph.backends.etcd_server import find_etcd
 from taskgraph.backends.hostfile import HostOptions
-from taskgraph.doctor.facts import Facts, HostFacts, Link
+from taskgraph.config import from_environment
+from taskgraph.doctor.facts import Facts, HostFacts, NetworkLink
 from taskgraph.doctor.probe import MARK, STEPS
 from taskgraph.errors import TaskgraphError
 from taskgraph.runtime.host.user_directory import filesystem_of
@@ -47,7 +48,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
     except TaskgraphError as error:
         facts.mpi_problem = str(error)
         return facts
-    facts.hosts, facts.link = [HostFacts(**host) for host in found["hosts"]], Link(**found["link"])
+    facts.hosts, facts.link = [HostFacts(**host) for host in found["hosts"]], NetworkLink(**found["link"])
     if not facts.etcd_problem:
         try:
             kill = {"TASKGRAPH_FAULTS": f"kill rank={ranks - 1} step={STEPS // 2}", "TASKGRAPH_BACKUPS": "1"}
@@ -58,7 +59,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
 
 
 def _find_etcd(facts: Facts, environ: Mapping[str, str]) -> None:
-    if endpoints := environ.get("TASKGRAPH_ETCD"):
+    if endpoints := from_environment("etcd", environ):
         facts.etcd = f"yours, at {endpoints}"
         return
     try:

@@ -35,7 +35,7 @@ class HostFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
+class NetworkLink:
     """The way of messages from the first rank to the last one.
 
     Attributes
@@ -72,7 +72,7 @@ class Facts:
     slots: dict[str, int] = field(default_factory=dict)
     silent: list[str] = field(default_factory=list)
     hosts: list[HostFacts] = field(default_factory=list)
-    link: Link | None = None
+    link: NetworkLink | None = None
     without_ulfm: str = ""
     survival_problem: str = ""
     etcd: str = ""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from taskgraph.doctor.facts import Facts, HostFacts
+from taskgraph.spelling import size
 
 FEW_BYTES = 1 << 30
 FEW_FILES = 1024
@@ -98,10 +99,10 @@ def _memory(facts: Facts) -> Said:
         return
     least = min(facts.hosts, key=lambda host: host.free_bytes)
     files = min((host.open_files for host in facts.hosts if host.open_files is not None), default="any number of")
-    yield f"{_size(least.free_bytes)} free in {least.directory}; {files} open files"
+    yield f"{size(least.free_bytes)} free in {least.directory}; {files} open files"
     elsewhere = "set TASKGRAPH_DIRECTORY to another directory in memory"
     for hosts in _where(facts, lambda host: host.free_bytes < FEW_BYTES):
-        what = f"{hosts}: only {_size(least.free_bytes)} are free, and snapshots need three times the state"
+        what = f"{hosts}: only {size(least.free_bytes)} are free, and snapshots need three times the state"
         yield Problem("warning", what, f"enlarge it (mount -o remount,size=, docker --shm-size=), or {elsewhere}")
     for hosts in _where(facts, lambda host: host.filesystem not in _IN_MEMORY):
         yield Problem("warning", f"{hosts}: {least.directory} is not in memory, so snapshots are slow", elsewhere)
@@ -149,7 +150,3 @@ def _where(facts: Facts, holds: Callable[[HostFacts], bool]) -> Iterator[str]:
 
 def _few(names: Sequence[str]) -> str:
     return (", ".join(names[:4]) or "none") + (f" and {len(names) - 4} more" if names[4:] else "")
-
-
-def _size(count: int) -> str:
-    return f"{count / 2**30:.1f} GiB" if count >= 2**30 else f"{count / 2**20:.0f} MiB"

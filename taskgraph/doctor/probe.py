@@ -21,9 +21,9 @@ import psutil
 
 from taskgraph.backends.checkpoint_place import locate
 from taskgraph.backends.network import fast_devices
-from taskgraph.doctor.facts import HostFacts, Link
-from taskgraph.loop.comm import communicator
-from taskgraph.loop.run import run
+from taskgraph.doctor.facts import HostFacts, NetworkLink
+from taskgraph.loop.run.api import run
+from taskgraph.loop.run.comm import communicator
 from taskgraph.runtime.host.user_directory import SHARED_MEMORY, filesystem_of, shared_memory
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def _removes_ipc() -> bool:
     return Path("/run/systemd/seats").is_dir() and values[-1].lower() in ("yes", "true", "on", "1")
 
 
-def _measure(world: Intracomm, names: list[str]) -> Link | None:
+def _measure(world: Intracomm, names: list[str]) -> NetworkLink | None:
     """Let the first and the last rank play ping-pong, while the others sleep."""
     pair, link = world.Split(int(world.rank in (0, world.size - 1))), None
     if world.rank in (0, world.size - 1):
@@ -94,7 +94,9 @@ def _measure(world: Intracomm, names: list[str]) -> Link | None:
         sent = {name: after[name].bytes_sent - before[name].bytes_sent for name in before.keys() & after.keys()}
         busiest = max(sent, key=sent.__getitem__)
         interface = busiest if sent[busiest] > rounds * _LONG / 4 else ""
-        link = Link(hosts=[names[0], names[-1]], latency_s=latency_s, bytes_per_s=_LONG / long_s, interface=interface)
+        link = NetworkLink(
+            hosts=[names[0], names[-1]], latency_s=latency_s, bytes_per_s=_LONG / long_s, interface=interface
+        )
     done = world.Ibarrier()
     while not done.Test():
         time.sleep(0.01)

@@ -1,1 +1,1 @@
-"""Loop programs: an ordinary SPMD loop that ranks may die under."""
+"""Programs with a main loop, whose variables are saved between two steps."""

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from taskgraph.errors import UsageError
 
 
-class Kind(str):
+class ValueKind(str):
     """The leaf that precedes the parts of a container: its type and the number of its parts."""
 
     __slots__ = ()
@@ -119,11 +119,11 @@ def _walk(value: object, path: str, other: Open, above: tuple[int, ...]) -> Iter
         yield path, value
         return
     if id(value) in above:  # a cycle
-        yield path, Kind(f"what lies {len(above) - above.index(id(value))} levels up")
+        yield path, ValueKind(f"what lies {len(above) - above.index(id(value))} levels up")
         return
     opened = _opened(value, other) or other(value, path)
     parts = list(opened.parts)
-    yield path, Kind(f"{opened.kind} of {len(parts)}")
+    yield path, ValueKind(f"{opened.kind} of {len(parts)}")
     for label, part in parts:
         yield from _walk(part, path + label, other, (*above, id(value)))
 

@@ -22,7 +22,7 @@ from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol import replication
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.inventory import NO_END, CommitPoint
-from taskgraph.protocol.messages import ExplainMismatch, RankAction, Record, Send, Topic
+from taskgraph.protocol.messages import ExplainMismatch, RankAction, RecordCommit, Send, Topic
 from taskgraph.protocol.replication import OwnSnapshots
 from taskgraph.protocol.tree import tree_place
 
@@ -407,7 +407,7 @@ class CommitProgress:
         self.acted = True
         self.safe = max(self.safe, safe)
         self.committed_called = max(self.committed_called, committed_called)
-        actions.append(Record(self.commit_point))
+        actions.append(RecordCommit(self.commit_point))
         self._snapshots.free_below(self.safe)
 
     # ---- between two commits ----

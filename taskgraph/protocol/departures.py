@@ -7,21 +7,16 @@ no mistake: rank 0 may write a file for an hour before the same ``break``.
 from __future__ import annotations
 
 import json
-import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from taskgraph.ids import Rank
+from taskgraph.protocol.blocking_calls import may_block
 from taskgraph.protocol.stacks import Frame
 
 RULE = "all ranks must make the same number of steps in each loop over tg.steps"
 BY_EXCEPTION = -1
-
-_COMMUNICATES = re.compile(
-    r"(?i)\b((all_?)?(reduce|gather)|scatter|all_?to_?all|bcast|broadcast|barrier|s?send|recv|probe|scan|wait|run_backward)"
-    r"\w*\("
-)
 
 
 class Counters(NamedTuple):
@@ -104,7 +99,7 @@ class Departure(NamedTuple):
         lines = [frame.line for frame in stack if function_id(frame.file, frame.name) == self.at.function]
         if not lines:
             return False
-        waits = bool(_COMMUNICATES.search(source(stack[-1].file, stack[-1].line)))
+        waits = may_block(source(stack[-1].file, stack[-1].line))
         if self.is_by_exception:  # both may be within the same call
             return waits and min(lines) >= self.at.line
         return min(lines) > self.at.last_exit or (waits and min(lines) > self.at.line)

@@ -133,7 +133,7 @@ class CheckpointComplete:
     name: Name
 
 
-class Request(Enum):
+class JobRequest(Enum):
     """What a supervisor or a user asks of the job."""
 
     PAUSE = "pause"
@@ -145,7 +145,9 @@ class Request(Enum):
 
 
 Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
-JobEvent: TypeAlias = RankDead | HostKnown | HostSilent | InventoryPublished | Decided | Ended | Checkpoints | Request
+JobEvent: TypeAlias = (
+    RankDead | HostKnown | HostSilent | InventoryPublished | Decided | Ended | Checkpoints | JobRequest
+)
 
 
 def decode_key(key: str, value: bytes) -> JobEvent | None:
@@ -164,7 +166,7 @@ def decode_key(key: str, value: bytes) -> JobEvent | None:
         case ["checkpoint", what, *_]:
             return _read_checkpoint(what, value)
         case ["request", what]:
-            return Request(what)
+            return JobRequest(what)
     return None
 
 
@@ -211,7 +213,7 @@ STOP = "checkpoint/pause"
 UNWATCHED = "~"
 """The prefix of the keys that no sidecar watches. Each host writes some of them, and only one process reads them."""
 STACKS = f"{UNWATCHED}stacks/"
-"""The prefix of the answers to `Request.STACKS`, one for each host."""
+"""The prefix of the answers to `JobRequest.STACKS`, one for each host."""
 STATUS_WANTED = f"{UNWATCHED}status-wanted"
 """When its value changes, each keeper writes the status of its host below `STATUSES`."""
 STATUSES = f"{UNWATCHED}statuses/"
@@ -349,12 +351,12 @@ def request_stop(asked: StopRequested) -> Write:
     return Write({f"{STOP}/{asked.rank}": value}, ())
 
 
-def request_key(request: Request) -> str:
+def request_key(request: JobRequest) -> str:
     """Return the key of a request."""
     return f"request/{request.value}"
 
 
-def ask_for(request: Request, token: str = "") -> Write:
+def ask_for(request: JobRequest, token: str = "") -> Write:
     """Return the transaction that passes a request on to the job. Answers repeat its token."""
     return Write({request_key(request): token.encode()}, ())
 

@@ -674,7 +674,7 @@ class Failover:
         return Ending(status=1, message=f"no rank is left: {'; '.join(list(events)[-3:])}{more}", lost=True)
 
     def _decide(self, before: Decision) -> Write:
-        if self._placement == "pinned":  # the other ranks would wait for the dead one within the program's libraries
+        if self._placement == "steps":  # the other ranks would wait for the dead one within the program's libraries
             first = next(iter(self._dead.values()))
             return _end_job(before.generation, Ending(status=1, message=first.what_happened(), lost=True))
         result = poisoned(self._dead.values()) or decide(

@@ -24,7 +24,7 @@ class Question(IntEnum):
     GRAPH = 1
 
 
-class Answer(NamedTuple):
+class Composition(NamedTuple):
     """What one rank has composed.
 
     Attributes
@@ -47,7 +47,7 @@ class GraphCheck:
         self._ranks = frozenset(ranks)
         self._epoch: Epoch = -1
         self._question = Question.FINGERPRINT
-        self._answers: dict[Rank, Answer] = {}
+        self._answers: dict[Rank, Composition] = {}
         self._valid: set[int] = set()
 
     def asks(self, epoch: Epoch, question: Question) -> bool:
@@ -57,7 +57,7 @@ class GraphCheck:
         self._epoch, self._question, self._answers = epoch, question, {}
         return True
 
-    def answered(self, epoch: Epoch, answer: Answer) -> bool:
+    def answered(self, epoch: Epoch, answer: Composition) -> bool:
         """Store an answer. Return True if it was the last one that was missing."""
         if epoch != self._epoch or (answer.graphs is None) != (self._question is Question.FINGERPRINT):
             return False

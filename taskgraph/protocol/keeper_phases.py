@@ -126,8 +126,8 @@ def patience_s(phase: KeeperPhase, keeps_etcd: bool) -> float:
     return math.inf
 
 
-def grace_of_pinned_s(ending: Ending, grace_s: float, *, is_supervised: bool) -> float:
-    """Return how long pinned ranks may take to leave a job that has failed. Most wait within a library, for ever."""
+def grace_of_steps_s(ending: Ending, grace_s: float, *, is_supervised: bool) -> float:
+    """Return how long ranks of `taskgraph.steps` may take to leave a failed job. Most wait in a library for ever."""
     if ending.status == STOPPED_EARLY:
         return grace_s
     return 0.0 if ending.lost and is_supervised else min(grace_s, 1.0)

@@ -37,7 +37,7 @@ from taskgraph.protocol.messages import (
     Purge,
     RankAction,
     RankActions,
-    Record,
+    RecordCommit,
     Replicate,
     RunEpoch,
     Send,
@@ -661,7 +661,7 @@ class FastMember(Member):
             actions.append(Send(place.parent, Topic.CONTRIBUTION, fast.message))
         elif step == _DOWN:
             actions += [Send(child, Topic.COMMIT, fast.message) for child in place.children]
-            actions.append(Record(self._commit_point(fast)))
+            actions.append(RecordCommit(self._commit_point(fast)))
             if fast.safe > called:
                 actions += [CallCommitted(task, called, fast.safe) for task in self._tasks]
             actions.append(RunEpoch(fast.committed))

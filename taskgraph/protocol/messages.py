@@ -203,7 +203,7 @@ class Store(NamedTuple):
     base: SnapshotId | None
 
 
-class Record(NamedTuple):
+class RecordCommit(NamedTuple):
     """Record a commit in the host's memory, and free all snapshots below its safe boundary."""
 
     commit_point: CommitPoint
@@ -269,7 +269,7 @@ RankAction: TypeAlias = (
     | TakeSnapshot
     | Replicate
     | Store
-    | Record
+    | RecordCommit
     | CallCommitted
     | RunEpoch
     | ExplainMismatch

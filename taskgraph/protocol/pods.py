@@ -1,6 +1,6 @@
 """What the pods of a Kubernetes Job tell each other, and what pod 0 decides from it.
 
-1. Pod 0 supervises the run, and each other pod remembers the `Run`. So a new pod 0 can take it over.
+1. Pod 0 supervises the run, and each other pod remembers the `PodRun`. So a new pod 0 can take it over.
 2. A run begins afresh only if it is certain that none has begun before (`may_have_begun`).
 3. An attempt waits for missing pods if they may hold state that no other pod has (`awaited`).
 4. Pods that are told to end leave one by one, each when the others have its state. If all are told, the job stops
@@ -40,7 +40,7 @@ class Held(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
+class PodRun:
     """What a new pod 0 has to know of the run.
 
     Attributes
@@ -100,7 +100,7 @@ class Pod:
     predecessors: int = 0
     is_leaving: bool = False
     held: tuple[Held, ...] = ()
-    run: Run | None = None
+    run: PodRun | None = None
     dismissed: tuple[str, ...] = ()
 
     def encode(self) -> str:
@@ -112,14 +112,14 @@ class Pod:
         """Read the result of `encode`. Raises ValueError for any other text."""
         try:
             fields = json.loads(text)
-            run = fields["run"] and Run(**fields["run"] | {"members": tuple(map(tuple, fields["run"]["members"]))})
+            run = fields["run"] and PodRun(**fields["run"] | {"members": tuple(map(tuple, fields["run"]["members"]))})
             held = tuple(Held(*some) for some in fields["held"])
             return cls(**fields | {"run": run, "held": held, "dismissed": tuple(fields["dismissed"])})
         except (KeyError, TypeError) as error:
             raise ValueError(f"not the report of a pod: {text[:80]!r}") from error
 
 
-def remembered(pods: Iterable[Pod]) -> Run | None:
+def remembered(pods: Iterable[Pod]) -> PodRun | None:
     """Return the latest that any of the pods knows of the run."""
     runs = [pod.run for pod in pods if pod.run is not None]
     return max(runs, key=lambda run: (run.status is not None, run.attempt, run.job is not None), default=None)
@@ -133,7 +133,7 @@ def may_have_begun(pods: Iterable[Pod], count: int) -> bool:
     return all(pod.predecessors for pod in pods if pod.index < count)
 
 
-def awaited(pods: Sequence[Pod], run: Run | None, count: int, waited_s: float, patience_s: float) -> list[int]:
+def awaited(pods: Sequence[Pod], run: PodRun | None, count: int, waited_s: float, patience_s: float) -> list[int]:
     """Return the indexes of the pods that the next attempt has to wait for.
 
     Parameters
@@ -169,7 +169,7 @@ def _are_held(needed: Iterable[Held], pods: Iterable[Pod]) -> bool:
     return True
 
 
-class Stop(Enum):
+class PodStop(Enum):
     """Why the whole job has to stop."""
 
     ALL_LEAVE = auto()
@@ -192,18 +192,18 @@ class Departures:
         self._last_told = -math.inf
         self._turn: Pod | None = None
 
-    def judge(self, pods: Sequence[Pod], now: float) -> Pod | Stop | None:
+    def judge(self, pods: Sequence[Pod], now: float) -> Pod | PodStop | None:
         """Return the pod that may end now, or why the job has to stop, or None. `pods` are those that answer."""
         leaving = [pod for pod in pods if pod.is_leaving]
         if any(pod.address not in self._since for pod in leaving):
             self._last_told = now
         self._since = {pod.address: self._since.get(pod.address, now) for pod in leaving}
         if len(leaving) == len(pods):
-            return Stop.ALL_LEAVE
+            return PodStop.ALL_LEAVE
         if not leaving or now - self._last_told < QUIET_S:
             return None
         if self._turn is None or self._turn.address not in self._since:
             self._turn = max(leaving, key=lambda pod: pod.index)  # its snapshots as they are now: newer ones never end
         if _are_held(self._turn.held, (pod for pod in pods if pod.address != self._turn.address)):
             return self._turn
-        return Stop.STATE_LEAVES if now - min(self._since.values()) > self._grace_s / 2 else None
+        return PodStop.STATE_LEAVES if now - min(self._since.values()) > self._grace_s / 2 else None

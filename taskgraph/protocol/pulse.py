@@ -10,7 +10,7 @@ from taskgraph.protocol.lost_time import Ledger, Stretch
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class JobPosition:
     """How far a job is, as people count it.
 
     Attributes
@@ -57,7 +57,7 @@ class Pulse:
         The number of live ranks, and their hosts.
     ranks_per_worker
         For how many ranks there is one that runs tasks: more than 1 with dedicated backups.
-    is_pinned
+    uses_steps
         Whether the job needs one rank for each task.
     has_copies
         Whether each task has a backup on another host.
@@ -66,14 +66,14 @@ class Pulse:
     """
 
     attempt: int
-    position: Position
+    position: JobPosition
     began_at: float | None
     tasks: int
     ranks: int
     hosts: list[Host]
     ledger: Ledger
     ranks_per_worker: int = 1
-    is_pinned: bool = False
+    uses_steps: bool = False
     has_copies: bool = False
     expects_end: bool = False
 
@@ -94,4 +94,4 @@ class Pulse:
         """Read what `encode` has returned."""
         fields = json.loads(text)
         ledger = {name: Stretch(**one) if isinstance(one, dict) else one for name, one in fields["ledger"].items()}
-        return cls(**fields | {"position": Position(**fields["position"]), "ledger": Ledger(**ledger)})  # type: ignore[arg-type]
+        return cls(**fields | {"position": JobPosition(**fields["position"]), "ledger": Ledger(**ledger)})  # type: ignore[arg-type]

@@ -87,12 +87,12 @@ class Stop:
         """Return True if a checkpoint of a boundary would save any work."""
         return self._locate(boundary) is not None
 
-    def news(self, newest: Name | None, now: float, *, is_pinned: bool = False) -> str | None:
+    def news(self, newest: Name | None, now: float, *, uses_steps: bool = False) -> str | None:
         """Say why the job has not stopped yet, given its checkpoint. Return None if this has been said."""
         if (newest is None) in self._said:
             return None
         self._said.add(newest is None)
-        if newest is None and is_pinned:
+        if newest is None and uses_steps:
             return (
                 f"{self._told}, but its loop over tg.steps has not saved a state yet. It stops as soon as it has one; "
                 "another signal ends it now"

@@ -8,7 +8,7 @@ from dataclasses import replace
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record import bounds
 from taskgraph.record.model import Carried, Event, Point, RankRecord, Record, State, Times
 from taskgraph.record.status import Status
@@ -59,7 +59,7 @@ class Journal:
         self._ranks = dict(sorted(ranks.items()))
         self.record = replace(self.record, ranks=tuple(self._ranks.values()))
 
-    def advance(self, now: float, position: Position, ledger: Ledger) -> None:
+    def advance(self, now: float, position: JobPosition, ledger: Ledger) -> None:
         """Note how far the job is. Before its loop it is where the record had it, not at step 0."""
         record = self.record
         if position.is_in_loop or (position.done and position.earlier + position.done >= self._steps):

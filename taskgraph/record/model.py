@@ -11,7 +11,7 @@ from itertools import pairwise, takewhile
 from typing import Literal, TypeAlias
 
 from taskgraph.ids import Host, Rank, TaskId
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 
 Kind: TypeAlias = Literal["tg.steps", "tg.run", "graph"]
 State: TypeAlias = Literal["running", "finished", "stopped", "failed"]
@@ -219,7 +219,7 @@ class Record:
     written_at: float
     running_s: float = 0.0
     lost_s: float = 0.0
-    position: Position
+    position: JobPosition
     num_tasks: int
     checkpoint: str = ""
     snapshot_at: float | None = None

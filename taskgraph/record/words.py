@@ -26,14 +26,6 @@ def duration(seconds: float) -> str:
     return f"{minutes} min {rest:02} s" if minutes else f"{rest} s"
 
 
-def size(nbytes: float) -> str:
-    """Return ``512 B``, ``3.2 MiB`` or ``120 GiB``."""
-    units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
-    while nbytes >= 1000 and len(units) > 1:
-        nbytes, units = nbytes / 1024, units[1:]
-    return f"{nbytes:.1f} {units[0]}" if nbytes < 9.95 and units[0] != "B" else f"{nbytes:.0f} {units[0]}"
-
-
 def percent(share: float) -> str:
     """Return ``23 %`` for 0.23."""
     return f"{100 * share:.0f} %"

@@ -1,7 +1,5 @@
-"""What a job shows to people: its progress, survived failures, and why it failed."""
+"""The page of ``taskgraph report``: the record of a run as one HTML file.
 
-from taskgraph.protocol.pulse import Position
-from taskgraph.report.progress import Progress
-from taskgraph.report.reporter import Reporter, failure
-
-__all__ = ["Position", "Progress", "Reporter", "failure"]
+The page has no script, and loads nothing. Texts of the program reach it in two places only, which both escape them: the
+template, and the tooltips of `taskgraph.report.svg`. matplotlib never sees one, so it cannot take it for a formula.
+"""

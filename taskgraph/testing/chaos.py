@@ -22,7 +22,7 @@ from taskgraph.testing.differences import Differences, in_file, in_printed
 from taskgraph.testing.leftovers import MARKER, SHARED, processes
 from taskgraph.testing.outputs import Outputs
 from taskgraph.testing.proofs import Comparison, Proof, in_states, judge_end, read
-from taskgraph.testing.spmd import LeftBehind, Running
+from taskgraph.testing.spmd import LeftBehind, RunningJob
 
 _OWN_FILES = re.compile(r"taskgraph-|ompi\.|openmpi-|prte|pmix|mpich")
 """Matches the names of temporary files of taskgraph and MPI. All other temporary files belong to libraries."""
@@ -117,7 +117,7 @@ class Reference:
 class _KeeperLogs:
     """The logs of a job's keepers. They are kept open because each keeper removes its log when it exits."""
 
-    def __init__(self, job: Running) -> None:
+    def __init__(self, job: RunningJob) -> None:
         self._job = job
         self._open: dict[str, TextIO] = {}
 
@@ -257,7 +257,7 @@ class Driver:
                 remarks=(f"libraries left {', '.join(others)} in TMPDIR",) if others else (),
             )
 
-    def _start(self, home: Path, faults: str) -> Running:
+    def _start(self, home: Path, faults: str) -> RunningJob:
         variables = {
             **self.environ,
             "TMPDIR": str(home / "tmp"),
@@ -268,11 +268,11 @@ class Driver:
         }
         variables.pop("PYTHONUNBUFFERED", None)  # it splits lines, so that those of several ranks mix
         try:
-            return Running(list(self.command), variables, home / "job", None)
+            return RunningJob(list(self.command), variables, home / "job", None)
         except OSError as error:
             raise UsageError(f"{self.command[0]!r} cannot be run: {error.strerror}") from error
 
-    def _watch(self, job: Running, logs: _KeeperLogs) -> tuple[Comparison, str, int]:
+    def _watch(self, job: RunningJob, logs: _KeeperLogs) -> tuple[Comparison, str, int]:
         """Wait for the end of the job. Return how it ended, why, and the status of the launcher."""
         deadline = time.monotonic() + self.timeout_s
         while not job.wait(0.5):
@@ -334,7 +334,7 @@ def check_command(command: Sequence[str]) -> None:
         raise UsageError(f"{command[0]} ends a job as soon as a rank dies: add --with-ft ulfm")
 
 
-def _dump_stacks(job: Running) -> None:
+def _dump_stacks(job: RunningJob) -> None:
     """Make the Python processes of a hung job print their stacks. This also ends them."""
     for process in processes(job.marker):
         if "python" in process.command:

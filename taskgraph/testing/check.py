@@ -21,7 +21,7 @@ _SHOWN_BYTES = 4000
 _END_S = 5.0
 
 
-class Record(NamedTuple):
+class CheckRecord(NamedTuple):
     """What the processes of one run have recorded (`taskgraph.runtime.checkpoints.check`).
 
     Attributes
@@ -39,7 +39,7 @@ class Record(NamedTuple):
     sizes: Mapping[int, tuple[int, float]]
 
     @classmethod
-    def of(cls, files: Sequence[Mapping[str, Any]]) -> Record:
+    def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
         """Join what several processes have written."""
         states = {
             int(task): {where: {path: Sample(*one) for path, one in state.items()} for where, state in steps.items()}
@@ -67,7 +67,7 @@ class Difference(NamedTuple):
         return all(one is not None and one.is_opaque for one in (self.first, self.second))
 
 
-def differences(first: Record, second: Record, ignore: Sequence[str] = ()) -> list[Difference]:
+def differences(first: CheckRecord, second: CheckRecord, ignore: Sequence[str] = ()) -> list[Difference]:
     """Return where each path begins to differ between two runs, the earliest first."""
     found: dict[tuple[int, str], Difference] = {}
     for task, steps in first.states.items():
@@ -108,7 +108,7 @@ class Findings:
         What differs right after the resume. That does no harm by itself, and may be the cause of the others.
     """
 
-    first: Record
+    first: CheckRecord
     lost: Sequence[Difference] = ()
     unrepeatable: Sequence[Difference] = ()
     at_once: Sequence[Difference] = ()
@@ -163,13 +163,13 @@ class Check:
         lost = [one for one in later if (one.task, one.path) not in random]
         return Findings(first, lost, [one for one in later if (one.task, one.path) in random], at_once)
 
-    def _record(self, run: int) -> Record:
+    def _record(self, run: int) -> CheckRecord:
         directory = Path(self.plan.directory)
         output = directory / f"{run}.output"
         status = self._execute(self.plan._replace(run=run), output)
         files = sorted(directory.glob(f"{run}.*.json"))
         if status == 0 and files:
-            return Record.of([json.loads(file.read_text(encoding="utf-8")) for file in files])
+            return CheckRecord.of([json.loads(file.read_text(encoding="utf-8")) for file in files])
         what = "the resumed program" if run else "the program"
         how = f"has not started job {self.plan.job}" if status == 0 else f"has failed with status {status}"
         if status is None:
@@ -199,7 +199,7 @@ class Check:
             process.wait()
 
 
-def _other_steps(first: Record, resumed: Record) -> list[Difference]:
+def _other_steps(first: CheckRecord, resumed: CheckRecord) -> list[Difference]:
     """Return a difference for each task whose loop ends elsewhere after the resume."""
     ends = {task: (list(steps)[-1], list(resumed.states.get(task, [""]))[-1]) for task, steps in first.states.items()}
     return [

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.program.canonical import Kind, Leaf, encoded
+from taskgraph.program.canonical import Leaf, ValueKind, encoded
 from taskgraph.program.objects import Incomparable, leaves_of
 
 _SHOWN = 3
@@ -45,7 +45,7 @@ def in_values(expected: Iterable[tuple[str, Leaf]], found: Iterable[tuple[str, L
     if not differing:
         return None
     # The difference of a value says more than that of its type.
-    path = min(differing, key=lambda path: isinstance(one.get(path, other.get(path)), Kind))
+    path = min(differing, key=lambda path: isinstance(one.get(path, other.get(path)), ValueKind))
     if path not in other:
         return f"{path} is {_shown(one[path])} without failures, and missing with them"
     if path not in one:
@@ -83,7 +83,7 @@ def _form(array: NDArray[np.generic]) -> str:
 def _shown(leaf: Leaf) -> str:
     if isinstance(leaf, np.ndarray):
         return _form(leaf)
-    text = str(leaf) if isinstance(leaf, Kind) else repr(leaf)
+    text = str(leaf) if isinstance(leaf, ValueKind) else repr(leaf)
     return text if len(text) <= 100 else f"{text[:100]}..."
 
 

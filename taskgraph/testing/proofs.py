@@ -16,7 +16,7 @@ from typing import Any
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.ending import without_result
 from taskgraph.protocol.faults import Fault, parse
-from taskgraph.runtime.probes.proof import Content
+from taskgraph.runtime.probes.proof import ProvenContent
 from taskgraph.testing.differences import Differences, in_values
 
 _LOST = "all copies of task "
@@ -50,10 +50,10 @@ class State:
     digests: Mapping[str, str]
     values: Path
 
-    def content(self) -> Mapping[str, Content]:
+    def content(self) -> Mapping[str, ProvenContent]:
         """Read the values."""
         with self.values.open("rb") as file:
-            found: Mapping[str, Content] = pickle.load(file)
+            found: Mapping[str, ProvenContent] = pickle.load(file)
         return found
 
 

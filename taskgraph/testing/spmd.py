@@ -38,7 +38,7 @@ from taskgraph.testing.leftovers import (
     shared_files,
     waits,
 )
-from taskgraph.testing.transcript import Transcript
+from taskgraph.testing.transcript import JobTranscript
 
 _SHOWN = 20_000
 
@@ -74,7 +74,7 @@ class LeftBehind(TaskgraphError):
         self.left = tuple(left)
 
 
-class Running:
+class RunningJob:
     """A job that runs under ``mpirun``. The context manager ends what is left of it.
 
     Attributes
@@ -109,7 +109,7 @@ class Running:
         self.pid = self._process.pid
         assert self._process.stdout is not None
         assert self._process.stderr is not None
-        self._transcript = Transcript(self._process.stdout, self._process.stderr)
+        self._transcript = JobTranscript(self._process.stdout, self._process.stderr)
         atexit.register(self.end)  # if the test does not end the job
 
     @property
@@ -249,7 +249,7 @@ def start(
     ulfm: bool = False,
     flags: Sequence[str] = (),
     cwd: Path | None = None,
-) -> Running:
+) -> RunningJob:
     """Start a job and return at once.
 
     Parameters
@@ -280,7 +280,7 @@ def start(
             script = program.resolve(strict=True)
         words = mpirun.command(ranks, [str(script), *map(str, args)], ulfm=ulfm, flags=flags)
         variables = {**mpirun.environment(os.environ, tmp), **(env or {}), MARKER: uuid.uuid4().hex}
-        return Running(words, variables, home, cwd)
+        return RunningJob(words, variables, home, cwd)
     except BaseException:
         _remove(home)
         raise
@@ -297,7 +297,7 @@ def run(
     flags: Sequence[str] = (),
     cwd: Path | None = None,
 ) -> Completed:
-    """Run a job to its end. Other parameters as for `start`, errors as for `Running.finish`.
+    """Run a job to its end. Other parameters as for `start`, errors as for `RunningJob.finish`.
 
     Parameters
     ----------

@@ -8,7 +8,7 @@ import time
 from typing import IO
 
 
-class Transcript:
+class JobTranscript:
     """Both output streams of one process. A thread reads each, so that the process never blocks on a full pipe."""
 
     def __init__(self, stdout: IO[str], stderr: IO[str]) -> None:

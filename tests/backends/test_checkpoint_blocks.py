@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.backends.checkpoint_blocks import BLOCK, BlockIndex, Run, own_ranges, read_runs
+from taskgraph.backends.checkpoint_blocks import BLOCK, BlockIndex, BlockRun, own_ranges, read_runs
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.protocol.checkpoints import Name, base_for_next, to_remove
@@ -122,5 +122,5 @@ def test_once_much_has_changed_the_next_checkpoint_is_whole():
 def test_what_did_not_change_is_one_run_for_each_part():
     parts = [bytes(3 * BLOCK), b"x" * (2 * BLOCK)]
     index = BlockIndex(parts)
-    assert index.find(index) == (Run(0, 0, 3, 0, 0), Run(1, 0, 2, 1, 0))
-    assert index.find(BlockIndex(parts[::-1])) == (Run(0, 0, 2, 1, 0), Run(1, 0, 3, 0, 0))
+    assert index.find(index) == (BlockRun(0, 0, 3, 0, 0), BlockRun(1, 0, 2, 1, 0))
+    assert index.find(BlockIndex(parts[::-1])) == (BlockRun(0, 0, 2, 1, 0), BlockRun(1, 0, 3, 0, 0))

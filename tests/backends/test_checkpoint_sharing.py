@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.backends import checkpoint_sharing
-from taskgraph.backends.checkpoint_blocks import PIECE_BYTES, Piece, holders_of, shares_of
+from taskgraph.backends.checkpoint_blocks import PIECE_BYTES, BlockPiece, holders_of, shares_of
 from taskgraph.backends.checkpoint_sharing import TaskFile, write_tasks
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged
@@ -64,7 +64,7 @@ def store(tmp_path):
 
 @given(st.lists(st.lists(st.integers(0, 5), max_size=6), min_size=1, max_size=5))
 def test_exactly_one_of_the_tasks_that_have_a_piece_writes_it(contents):
-    pieces = [[Piece(at, 0, 1, bytes([one]) * 16) for at, one in enumerate(some)] for some in contents]
+    pieces = [[BlockPiece(at, 0, 1, bytes([one]) * 16) for at, one in enumerate(some)] for some in contents]
     holders = holders_of({task: b"".join(one.digest for one in some) for task, some in enumerate(pieces)})
     writers = {}
     for task, some in enumerate(pieces):

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.page.document import render
-from taskgraph.testing.records import simulated_record
+from taskgraph.report.document import render
+from tests.records import simulated_record
 from tests.reports import NAMES, record_with_names
 from tests.supervised import RING, supervised
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.errors import UsageError
-from taskgraph.runtime.probes.proof import Content
+from taskgraph.runtime.probes.proof import ProvenContent
 from taskgraph.testing.chaos import check_command, draws
 from taskgraph.testing.mpirun import command
 from taskgraph.testing.proofs import Comparison, judge, read
@@ -32,7 +32,7 @@ def proof(directory, *lines):
         some += [(event, fields) for of, event, fields in lines if of == rank]
         for _, fields in some:
             if "values" in fields:
-                (directory / fields["values"]).write_bytes(pickle.dumps({"x": Content([("x", fields["x"])], "")}))
+                (directory / fields["values"]).write_bytes(pickle.dumps({"x": ProvenContent([("x", fields["x"])], "")}))
         text = "".join(json.dumps({"event": event, "job": 0, **fields}) + "\n" for event, fields in some)
         (directory / f"rank-{rank}.1.jsonl").write_text(text)
     return read(directory)

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from taskgraph.cli.main import main
 from taskgraph.record.format import encode
-from taskgraph.testing.records import simulated_record
+from tests.records import simulated_record
 
 
 @pytest.fixture(autouse=True)

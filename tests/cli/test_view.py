@@ -14,7 +14,7 @@ from taskgraph.cli.jobs import Found
 from taskgraph.cli.main import main
 from taskgraph.cli.view import overview
 from taskgraph.record.format import encode
-from taskgraph.testing.records import simulated_record
+from tests.records import simulated_record
 
 
 @pytest.fixture(autouse=True)

@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 from taskgraph._native.comm import Placeholder
-from taskgraph.loop.comm import pieces
-from taskgraph.loop.comm.collectives import Collective, Join, joins, tree
+from taskgraph.loop.run.comm import pieces
+from taskgraph.loop.run.comm.collectives import Collective, Join, joins, tree
 
 
 def in_order(tasks: range) -> str:

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.comm.grid import balanced
-from taskgraph.loop.comm.requests import Request
+from taskgraph.loop.run.comm.grid import balanced
+from taskgraph.loop.run.comm.requests import Request
 from taskgraph.testing import spmd
 
 REDUCTIONS = """

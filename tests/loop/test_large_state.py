@@ -17,6 +17,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.loop.state.adapter import adapter_of, load_adapters
 from taskgraph.runtime.watch.frames import current_frames
+from taskgraph.spelling import size
 from tests.scripts import run, survives, write
 
 # Without these two lines a boundary is put off until its memory is there, and no test knows where a job goes on.
@@ -61,7 +62,7 @@ def test_a_job_keeps_two_snapshots_and_says_what_its_limit_costs(tmp_path):
     source = f"""{STATE}
 import glob, weakref
 first = weakref.ref(u)
-pace.WORK_PER_COST = 10**6
+pacing.WORK_PER_COST = 10**6
 for step in tg.steps(150, scratch=["first"], max_lost_s=1):
     {STEP}
     time.sleep(0.04)
@@ -83,7 +84,9 @@ def test_a_state_that_does_not_fit_is_refused_before_the_first_step(tmp_path):
     """
     done = run(write(tmp_path, source))
     assert (done.status, done.stdout) == (1, ""), done
-    assert re.search(rf"has {pieces * 256:,} MiB.* for 2 snapshots .* /dev/shm has room for .*shm-size", done.stderr)
+    assert re.search(
+        rf"has {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for .*shm-size", done.stderr
+    )
 
 
 def test_tg_run_refuses_arrays_that_each_step_writes_to_before_the_first_step(tmp_path):
@@ -99,7 +102,7 @@ def test_tg_run_refuses_arrays_that_each_step_writes_to_before_the_first_step(tm
     """
     done = run(write(tmp_path, source), ranks=1)
     assert (done.status, done.stdout) == (1, ""), done
-    assert re.search(rf"has {pieces * 256:,} MiB.* for 2 snapshots .* /dev/shm has room for ", done.stderr), done
+    assert re.search(rf"has {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for ", done.stderr), done
 
 
 @pytest.mark.parametrize(
@@ -135,16 +138,17 @@ def test_a_torch_model_is_refused_before_the_first_step_for_the_moments_that_ada
     """
     done = run(write(tmp_path, source), ranks=1)
     assert (done.status, done.stdout) == (1, ""), done
-    assert f"has {3 * pieces * 256:,} MiB" in done.stderr, done
+    assert f"has {size(3 * pieces * 256 << 20)}" in done.stderr, done
 
 
 LOOP = """
 import os, signal, time
 import numpy as np
 import taskgraph as tg
-from taskgraph.loop import large_state, scheduler
+from taskgraph.loop.state import large_state
+from taskgraph.protocol import pacing
 
-large_state.LONG_STEP_S = scheduler.OVERHEAD = scheduler.LITTLE_OVERHEAD = 0
+large_state.LONG_STEP_S = pacing.WORK_PER_COST = 0
 
 def main(comm):
     model, field = np.random.default_rng(0).random(2_500_000), np.full((12, 4096), comm.rank + 1.0)
@@ -182,8 +186,9 @@ def test_tg_run_survives_a_kill(loop):
 @pytest.mark.parametrize("task", [0, 1])
 def test_boundaries_are_still_announced_a_step_ahead_when_a_task_has_waited_for_its_memory(tmp_path, task):
     source = f"""
-        from taskgraph.loop import scheduler
-        scheduler.OVERHEAD = scheduler.LITTLE_OVERHEAD = 0
+        from taskgraph.loop.run import scheduler
+        from taskgraph.protocol import pacing
+        pacing.WORK_PER_COST = 0
         probe, announced = scheduler.Scheduler._probe, []
         scheduler.Scheduler._probe = lambda self, *step: probe(self, *step) or announced.extend(step)
         def main(comm):

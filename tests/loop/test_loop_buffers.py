@@ -11,7 +11,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.errors import UsageError
-from taskgraph.loop.comm.buffers import fill, flat, vector
+from taskgraph.loop.run.comm.buffers import fill, flat, vector
 
 SIX = np.arange(6.0)
 

@@ -25,10 +25,10 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.logs import Logs
-from taskgraph.loop.sandbox import file_times
-from taskgraph.loop.sandbox.kept_files import keep_files, release_files
-from taskgraph.loop.sandbox.undone_files import allow_files, hide_files
+from taskgraph.loop.run.logs import Logs
+from taskgraph.loop.run.sandbox import file_times
+from taskgraph.loop.run.sandbox.kept_files import keep_files, release_files
+from taskgraph.loop.run.sandbox.undone_files import allow_files, hide_files
 
 STEPS = 9
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.process.libraries.compiled import pointed_at
+from taskgraph.loop.run.process.libraries.compiled import pointed_at
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "in_libraries.py"
 IN_C = ["static_variables", "late_static_variables", "generators_of_c"]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.comm.requests import Request
+from taskgraph.loop.run.comm.requests import Request
 
 
 def each_is_the_root(comm):

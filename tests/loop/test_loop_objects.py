@@ -16,7 +16,7 @@ import pytest
 import scipy.sparse as sp
 
 import taskgraph as tg
-from taskgraph.loop import scheduler
+from taskgraph.loop.run import scheduler
 
 STEPS = 6
 

@@ -21,7 +21,7 @@ import pytest
 from contourpy import contour_generator
 
 import taskgraph as tg
-from taskgraph.loop import scheduler
+from taskgraph.loop.run import scheduler
 from taskgraph.loop.state.origin import is_of_program
 
 

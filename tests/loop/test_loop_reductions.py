@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.comm import pieces
+from taskgraph.loop.run.comm import pieces
 
 
 @pytest.mark.parametrize("method", ["Allreduce", "Reduce", "Scan", "Exscan", "Reduce_scatter_block"])

@@ -14,9 +14,9 @@ from tqdm.contrib import tenumerate
 
 import taskgraph as tg
 from taskgraph._native.steps import Count
-from taskgraph.loop.program import Program
-from taskgraph.loop.run import _LoopJob
-from taskgraph.loop.task import LoopTask
+from taskgraph.loop.run.api import _LoopJob
+from taskgraph.loop.run.program import Program
+from taskgraph.loop.run.task import LoopTask
 from taskgraph.protocol.faults import parse
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays, scalar_dtypes
 
-from taskgraph.loop.transcript import MOST_ENTRIES, Transcript, sample
+from taskgraph.loop.run.transcript import MOST_ENTRIES, Transcript, sample
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "unseen.py"
 WARNING = "differ from their first run"

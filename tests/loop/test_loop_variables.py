@@ -18,7 +18,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph._native.per_type import forget_all
-from taskgraph.loop import scheduler
+from taskgraph.loop.run import scheduler
 from taskgraph.loop.state import adapter
 from taskgraph.loop.state.by_name import NotKept
 from taskgraph.loop.state.walk import LONGEST_PATH, reach

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop import runner, scheduler
+from taskgraph.loop.run import runner, scheduler
 
 STEPS = 9
 
@@ -683,7 +683,7 @@ def test_tasks_that_need_each_other_in_each_step_still_reach_boundaries(mpirun):
 RING = """
 import time
 import taskgraph as tg
-from taskgraph.loop.scheduler import Scheduler
+from taskgraph.loop.run.scheduler import Scheduler
 
 Scheduler.counts = {"run": 0, "_resume": 0}  # a variable of this script would belong to one task
 

@@ -8,10 +8,10 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.loop.process.private import PrivateValues
+from taskgraph.loop.run.process.private import PrivateValues
+from taskgraph.loop.run.variables import TaskVariables
 from taskgraph.loop.state.packed import LARGE, Places
 from taskgraph.loop.state.pickling import pack, unpack
-from taskgraph.loop.state.snapshot import LoopState
 
 
 def as_read(parts: list[np.ndarray | bytes]) -> list[bytearray]:
@@ -79,7 +79,7 @@ def test_of_the_arrays_of_a_loop_only_those_that_have_changed_are_stored():
 
     def program(task):
         constant, state = np.arange(200_000.0), np.zeros(200_000)
-        task.head, task.taken = LoopState(sys._getframe(), program, task, PrivateValues()), []
+        task.head, task.taken = TaskVariables(sys._getframe(), program, task, PrivateValues()), []
         for step in range(3):
             state[0] = step % 2
             task.taken.append(task.head.take().large)

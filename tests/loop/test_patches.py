@@ -11,7 +11,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-from taskgraph.loop.sandbox.patches import TABLE
+from taskgraph.loop.state.patches import TABLE
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "patches.md"
 
@@ -24,10 +24,10 @@ def output_of(code, directory):
 
 
 def test_the_page_has_each_row_of_the_table_and_no_other():
-    adapters = Path(importlib.import_module("taskgraph.loop.adapters").__file__).parent
-    for path in adapters.glob("*.py"):
-        if "patches." in path.read_text(encoding="utf-8"):
-            importlib.import_module(f"taskgraph.loop.adapters.{path.stem}")
+    for package in ("taskgraph.loop.adapters", "taskgraph.loop.run.adapters"):
+        for path in Path(importlib.import_module(package).__file__).parent.glob("*.py"):
+            if "patches." in path.read_text(encoding="utf-8"):
+                importlib.import_module(f"{package}.{path.stem}")
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
     for when, rows in TABLE.items():
         cells = re.findall(r"^\| (.*?) \|", sections[when.value], re.MULTILINE)
@@ -101,7 +101,7 @@ def test_the_files_that_the_program_reads_and_overwrites_are_known(tmp_path):
         import json, os, tomllib
         import numpy as np
         import taskgraph as tg
-        from taskgraph.loop.sandbox import audit
+        from taskgraph.loop.state import audit
         import module
 
         tomllib.load(open("deck.toml", "rb"))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.process.purity import side_effect
+from taskgraph.loop.run.process.purity import side_effect
 
 calls = 0
 

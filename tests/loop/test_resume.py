@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.loop.sandbox import audit
+from taskgraph.loop.state import audit
 from taskgraph.protocol.ending import STOPPED_EARLY
 
 PROGRAM = """

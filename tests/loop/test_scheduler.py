@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 from taskgraph._native.channel import EpochRunner, Pump
 from taskgraph._native.mailbox import MessageRouter
-from taskgraph.loop import scheduler
-from taskgraph.loop.scheduler import Notice, Scheduler
+from taskgraph.loop.run import scheduler
+from taskgraph.loop.run.scheduler import Notice, Scheduler
 from taskgraph.loop.state import holdings, random_state
 from taskgraph.program.codec import Codec
 from taskgraph.protocol.quiescence import NEVER, Probe, Quiescence, Verdict

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from taskgraph.loop.program import Program
+from taskgraph.loop.run.program import Program
 
 
 @dataclass

@@ -9,11 +9,11 @@ import sys
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.loop import scheduler
-from taskgraph.loop.standalone import pace
+from taskgraph.loop.steps import stride
+from taskgraph.protocol import pacing
 
-scheduler.OVERHEAD = scheduler.LITTLE_OVERHEAD = pace.WORK_PER_COST = 2
-pace.MEETING_S = 0.05
+pacing.WORK_PER_COST = 2
+stride.MEETING_S = 0.05
 
 
 def main(comm, steps=None):

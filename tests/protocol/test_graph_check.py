@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from taskgraph.ids import ChannelId
 from taskgraph.program.graph import Ends, TaskGraph
-from taskgraph.protocol.graph_check import Answer, GraphCheck, Question
+from taskgraph.protocol.graph_check import Composition, GraphCheck, Question
 
 FINGERPRINT, GRAPH = Question
 
@@ -19,25 +19,25 @@ def graph(tag: str) -> TaskGraph:
 def test_the_root_asks_for_fingerprints_first_and_then_for_the_graph():
     check = GraphCheck([0, 1])
     assert check.asks(3, FINGERPRINT)
-    assert not check.answered(3, Answer(0, 10))
-    assert check.answered(3, Answer(1, 20))
+    assert not check.answered(3, Composition(0, 10))
+    assert check.answered(3, Composition(1, 20))
     assert (check.graph, check.is_valid) == (None, False)
     assert check.asks(3, GRAPH)
-    assert not check.answered(3, Answer(1, 20, {1: graph("b")}))
-    assert check.answered(3, Answer(0, 10, {0: graph("a"), 2: ()}))
+    assert not check.answered(3, Composition(1, 20, {1: graph("b")}))
+    assert check.answered(3, Composition(0, 10, {0: graph("a"), 2: ()}))
     assert check.graph == {0: graph("a"), 1: graph("b"), 2: ()}
 
 
 def test_a_graph_that_has_passed_is_known_by_the_fingerprints_of_all_ranks():
     check = GraphCheck([0, 1])
     check.asks(0, GRAPH)
-    check.answered(0, Answer(0, 2**64 - 1, {}))
-    check.answered(0, Answer(1, 5, {}))
+    check.answered(0, Composition(0, 2**64 - 1, {}))
+    check.answered(0, Composition(1, 5, {}))
     check.passed()
     for epoch, (first, second, known) in enumerate([(1, 3, True), (1, 4, False), (2**64 - 1, 5, True)], 1):
         check.asks(epoch, FINGERPRINT)
-        check.answered(epoch, Answer(0, first))
-        assert check.answered(epoch, Answer(1, second))
+        check.answered(epoch, Composition(0, first))
+        assert check.answered(epoch, Composition(1, second))
         assert check.is_valid == known
 
 
@@ -69,7 +69,7 @@ def test_only_answers_of_every_rank_to_the_newest_question_count(story):
         (epoch, question), rank = happened
         if newest == (epoch, question):
             answered.add((newest, rank))
-        complete = check.answered(epoch, Answer(rank, rank, {rank: ()} if question is GRAPH else None))
+        complete = check.answered(epoch, Composition(rank, rank, {rank: ()} if question is GRAPH else None))
         assert complete == (newest == (epoch, question) and {(newest, rank) for rank in range(3)} <= answered)
 
 
@@ -77,7 +77,7 @@ def test_the_graphs_that_are_remembered_do_not_pile_up():
     check = GraphCheck([0])
     for epoch in range(5000):
         check.asks(epoch, GRAPH)
-        check.answered(epoch, Answer(0, epoch, {}))
+        check.answered(epoch, Composition(0, epoch, {}))
         check.passed()
         assert check.is_valid
     assert len(check._valid) <= 1000

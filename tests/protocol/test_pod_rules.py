@@ -13,15 +13,15 @@ from taskgraph.protocol.pods import (
     Departures,
     Held,
     Pod,
-    Run,
-    Stop,
+    PodRun,
+    PodStop,
     awaited,
     may_have_begun,
     remembered,
 )
 from taskgraph.protocol.relaunch import FRUITLESS, EndedAttempt, GiveUp, Relaunch, after
 
-RUN = Run(supervisor_id="a" * 13, members=((0, "a0"), (1, "a1"), (2, "a2")), job=0, tasks=3)
+RUN = PodRun(supervisor_id="a" * 13, members=((0, "a0"), (1, "a1"), (2, "a2")), job=0, tasks=3)
 GRACE_S = 60
 
 
@@ -99,12 +99,12 @@ def test_pods_that_are_told_one_after_the_other_stop_the_job_if_all_are():
         departures.judge([pod(index, is_leaving=index <= told) for index in range(4)], told * QUIET_S * 0.9)
         for told in range(4)
     ]
-    assert verdicts == [None, None, None, Stop.ALL_LEAVE]
+    assert verdicts == [None, None, None, PodStop.ALL_LEAVE]
 
 
 def test_the_job_stops_in_time_for_a_checkpoint_if_a_state_has_no_copy():
     departures, pods = Departures(GRACE_S), [pod(0, 0), pod(1, 1, is_leaving=True)]
-    assert [departures.judge(pods, now) for now in (0, 29, 31)] == [None, None, Stop.STATE_LEAVES]
+    assert [departures.judge(pods, now) for now in (0, 29, 31)] == [None, None, PodStop.STATE_LEAVES]
 
 
 def test_before_its_job_has_begun_a_program_waits_for_all_its_pods():

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position, Pulse
+from taskgraph.protocol.pulse import JobPosition, Pulse
 from taskgraph.protocol.stacks import describe, shorten
 from taskgraph.protocol.strength import Plan, gain_s, is_same_host, load_of, place
 
@@ -73,7 +73,7 @@ class Run:
         return self
 
     def pulse(self, total):
-        position = Position("step", self.step, total)
+        position = JobPosition("step", self.step, total)
         return Pulse(attempt=0, position=position, began_at=0.0, tasks=6, ranks=5, hosts=["a"], ledger=self.ledger)
 
 

@@ -5,14 +5,14 @@ from dataclasses import replace
 from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.placement import Layout
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record import bounds
 from taskgraph.record.format import encode
 from taskgraph.record.journal import Journal
 from taskgraph.record.model import Carried, Event, RankRecord, Record, Times, Variable
 from taskgraph.record.status import Status, merge
 
-BEFORE_LOOP = Position("step", 0, is_in_loop=False)
+BEFORE_LOOP = JobPosition("step", 0, is_in_loop=False)
 
 
 def journal(run, attempt, at, earlier=None, hosts="ab"):
@@ -28,7 +28,7 @@ def told(seconds, hosts="ab"):
 
 def first_attempt():
     first = journal("run1", "0", at=100)
-    first.advance(160, Position("step", 50, 100), Ledger(failures=1, settled_s=2))
+    first.advance(160, JobPosition("step", 50, 100), Ledger(failures=1, settled_s=2))
     first.take_in(told(60))
     return first.record
 
@@ -42,15 +42,15 @@ def test_ranks_have_their_tasks_and_backups_as_ranges():
 
 def test_a_relaunch_counts_as_running_time_and_its_ledger_has_all_failures_of_the_run():
     second = journal("run1", "1", at=170, earlier=first_attempt())
-    second.advance(180, Position("step", 60, 100), Ledger(failures=2, settled_s=12))
+    second.advance(180, JobPosition("step", 60, 100), Ledger(failures=2, settled_s=12))
     assert (second.record.running_s, second.record.failures, second.record.lost_s) == (80, 2, 12)
 
 
 def test_the_pause_before_a_resume_does_not_count_and_the_totals_add_up():
     resumed = journal("run2", "0", at=9000, earlier=first_attempt())
-    resumed.advance(9010, Position("step", 60, 100), Ledger(failures=1, settled_s=3))
+    resumed.advance(9010, JobPosition("step", 60, 100), Ledger(failures=1, settled_s=3))
     again = journal("run2", "1", at=9010, earlier=resumed.record)
-    again.advance(9020, Position("step", 70, 100), Ledger(failures=2, settled_s=4))
+    again.advance(9020, JobPosition("step", 70, 100), Ledger(failures=2, settled_s=4))
     assert (again.record.id, again.record.running_s, again.record.failures, again.record.lost_s) == ("run1", 80, 3, 6)
 
 
@@ -94,7 +94,7 @@ def test_the_variables_of_a_dead_rank_are_not_added_to_those_of_its_successor():
 def test_the_size_of_a_record_stops_growing():
     kept, sizes = journal("run1", "0", at=0), []
     for second in range(1, 4 * bounds.POINTS + 1):
-        kept.advance(1e9 + second, Position("step", 10**6 + 1000 * second), Ledger())
+        kept.advance(1e9 + second, JobPosition("step", 10**6 + 1000 * second), Ledger())
         kept.add(Event(kind="boundary", at=1e9 + second, step=10**6, cost_s=0.5))
         sizes += [len(encode(kept.record))] if second % bounds.POINTS == 0 else []
     assert max(sizes) - min(sizes) < 100

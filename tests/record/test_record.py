@@ -13,7 +13,7 @@ from taskgraph.record import bounds, words
 from taskgraph.record.format import decode, encode
 from taskgraph.record.model import Event, Point, Times, Variable
 from taskgraph.record.stragglers import find_stragglers
-from taskgraph.testing.records import simulated_record
+from tests.records import simulated_record
 
 quickly = settings(max_examples=40, deadline=None, derandomize=True)
 SMALL = simulated_record(2, seconds=40, failures=1, kind="graph")

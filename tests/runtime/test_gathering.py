@@ -13,8 +13,8 @@ from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.statuses import write_status
 from taskgraph.runtime.keeper.status_relay import StatusRelay
 from taskgraph.runtime.watch.gathering import Gathering
-from taskgraph.testing.records import simulated_record
 from tests.coordinators.contract import collect
+from tests.records import simulated_record
 
 pytest_plugins = ["etcd_fixtures"]
 

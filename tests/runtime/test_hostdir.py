@@ -79,14 +79,14 @@ def test_a_base_that_cannot_be_written_is_refused_with_the_way_out(tmp_path: Pat
 def test_a_full_filesystem_is_named_with_the_way_out(tmp_path: Path) -> None:
     program = f"""
 import pathlib
-from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.supervisor.attempt import Attempt
 base = pathlib.Path({str(tmp_path)!r})
 try:
     (base / "fill").write_bytes(bytes(2 << 20))
 except OSError:
     pass
 try:
-    SupervisedAttempt.begin(base)
+    Attempt.begin(base)
 except Exception as error:
     print(type(error).__name__, error, [path.name for path in base.iterdir()])
 """

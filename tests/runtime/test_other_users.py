@@ -24,7 +24,7 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.runtime.host.directory import HostDir, machine
 from taskgraph.runtime.host.stale_runs import remove_stale_runs
 from taskgraph.runtime.host.start_cleanup import starting
-from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.testing import mpirun as launcher
 from taskgraph.testing.leftovers import processes
 
@@ -130,7 +130,7 @@ def test_names_that_a_stranger_has_taken_are_left_to_him_and_he_is_named_once(
         handler = logging.Handler(logging.WARNING)
         handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]
         logging.getLogger("taskgraph").addHandler(handler)
-        attempt = SupervisedAttempt.begin(shared)
+        attempt = Attempt.begin(shared)
         with starting({}, shared):
             host = HostDir.create("job", RUN, 0, base=shared)
         for path in (host.path, attempt.directory):

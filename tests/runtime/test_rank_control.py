@@ -21,16 +21,16 @@ def control(*, launcher_gone: bool = False, must_write: bool = False) -> tuple[R
     inbox = Mock()
     rank = RankControl(
         1,
-        sidecar,
-        inbox,
-        Mock(),
-        observer,
-        Mock(),
-        Mock(),
-        Mock(),
-        lambda: launcher_gone,
-        Gate(1),
-        lambda generation: must_write,
+        sidecar=sidecar,
+        listener=inbox,
+        timeline=Mock(),
+        observer=observer,
+        abort=Mock(),
+        reached=Mock(),
+        adopted=Mock(),
+        launcher_gone=lambda: launcher_gone,
+        gate=Gate(1),
+        must_write=lambda generation: must_write,
     )
     return rank, sidecar, observer
 

@@ -14,7 +14,7 @@ from kept_machine import until
 from taskgraph.backends.process_handle import ProcessHandle
 from taskgraph.backends.processes import Condition, Process, condition
 from taskgraph.protocol.tombstone import STOPPED_S, Evidence
-from taskgraph.runtime.host.roster import Entry
+from taskgraph.runtime.host.roster import RosterEntry
 from taskgraph.runtime.keeper.rank_watch import JUMP_S, RankWatch
 
 
@@ -47,7 +47,7 @@ def named(child: subprocess.Popen[bytes]) -> Process:
 
 def watch_of(child, clock, *, left=False, launcher=(), kills=lambda: 0) -> RankWatch:
     watch = RankWatch(lambda index: left, launcher, 3.0, clock, kills)
-    watch.update([Entry(0, named(child), (), False), Entry(1, Process.current(), (), False)])
+    watch.update([RosterEntry(0, named(child), (), False), RosterEntry(1, Process.current(), (), False)])
     return watch
 
 
@@ -132,11 +132,11 @@ def test_nobody_is_accused_of_being_stopped_while_the_launcher_is(child):
 def test_no_rank_is_accused_of_being_stopped_while_all_are(child):
     clock = Clock()
     watch = RankWatch(lambda index: False, (), 3.0, clock)
-    watch.update([Entry(0, named(child), (), False)])
+    watch.update([RosterEntry(0, named(child), (), False)])
     stop(child)
     assert found_in(watch, clock, 2 * STOPPED_S) == []
     assert watch.all_stopped
-    watch.update([Entry(1, Process.current(), (), False)])  # as if one of them went on before the other
+    watch.update([RosterEntry(1, Process.current(), (), False)])  # as if one of them went on before the other
     assert found_in(watch, clock, STOPPED_S - 0.2) == []
     assert not watch.all_stopped
     assert len(found_in(watch, clock, 0.4)) == 1

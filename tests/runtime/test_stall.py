@@ -77,7 +77,7 @@ def test_progress_begins_the_count_anew_and_zero_turns_it_off(caplog):
 STALLS = """
     import logging, os, time
     import taskgraph as tg
-    from taskgraph.loop import scheduler
+    from taskgraph.loop.run import scheduler
 
     scheduler.SHORTEST_S = 1000  # no boundary shows that the steps get on
 

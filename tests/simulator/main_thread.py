@@ -213,7 +213,7 @@ class MainThreads:
         body = (action.snapshot, action.base, action.commit_point, slot.value, slot.committed_called)
         self.send(rank, action.to, "copy", body)
 
-    def _record(self, rank: Rank, action: messages.Record) -> None:
+    def _record(self, rank: Rank, action: messages.RecordCommit) -> None:
         host = rank.host
         host.commit_point = max(host.commit_point, action.commit_point)
         self._world.checks.recorded(rank, action.commit_point)
@@ -470,7 +470,7 @@ _DO: dict[type, Any] = {
     messages.Restore: MainThreads._restore,
     messages.TakeSnapshot: MainThreads._snapshot,
     messages.Replicate: MainThreads._replicate,
-    messages.Record: MainThreads._record,
+    messages.RecordCommit: MainThreads._record,
     messages.CallCommitted: MainThreads._committed,
     messages.RunEpoch: MainThreads._run_epoch,
     messages.ExplainMismatch: MainThreads._explain_mismatch,

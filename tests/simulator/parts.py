@@ -88,7 +88,7 @@ class Sidecar:
     host: Host
     rank: Rank | None
     failover: Failover
-    state: job_end.State
+    state: job_end.EndState
     up: bool = True
     watch_at: float = 0.0
     acts: deque[Any] = field(default_factory=deque)

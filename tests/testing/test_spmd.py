@@ -13,7 +13,7 @@ import pytest
 
 from taskgraph.backends.mpi_files import lone_sessions
 from taskgraph.errors import UsageError
-from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.testing import spmd
 from taskgraph.testing.leftovers import MARKER, abandoned, end_all, leftovers, processes
 from taskgraph.testing.mpirun import command, environment
@@ -95,7 +95,7 @@ def test_an_exception_in_the_test_ends_the_job():
             job.wait_for_line("rank 0 is there")
             raise KeyError("the test went wrong")
 
-    found: list[spmd.Running] = []
+    found: list[spmd.RunningJob] = []
     with pytest.raises(KeyError):
         fails()
     assert found[0].leftovers() == []
@@ -166,7 +166,7 @@ def test_a_file_that_a_job_had_open_is_named_and_removed_whatever_its_name():
 
 def test_what_others_make_meanwhile_is_left_alone_although_nobody_has_it_open():
     with spmd.start(HELLO, ranks=1) as job, tempfile.TemporaryDirectory(dir="/dev/shm") as other:
-        with closing(SupervisedAttempt.begin()) as between_two_launches:
+        with closing(Attempt.begin()) as between_two_launches:
             job.finish()
             assert between_two_launches.directory.exists()
             assert Path(other).exists()
@@ -175,8 +175,8 @@ def test_what_others_make_meanwhile_is_left_alone_although_nobody_has_it_open():
 def test_a_directory_belongs_to_the_job_of_its_owner():
     code = """
         import signal
-        from taskgraph.runtime.host.supervised import SupervisedAttempt
-        print("made", SupervisedAttempt.begin().directory, flush=True)
+        from taskgraph.runtime.supervisor.attempt import Attempt
+        print("made", Attempt.begin().directory, flush=True)
         signal.pause()
     """
     with spmd.start(code, ranks=1) as job:

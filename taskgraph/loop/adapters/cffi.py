@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.sandbox import patches
-from taskgraph.loop.sandbox.patches import When
+from taskgraph.loop.state import patches
 from taskgraph.loop.state.adapter import (
     Adapter,
     adapt,
     libraries,
 )
 from taskgraph.loop.state.kinds import AS_IT_IS
+from taskgraph.loop.state.patches import When
 
 adapt("cffi.api.FFI", Adapter(AS_IT_IS))
 adapt("cffi.api._make_ffi_library.<locals>.FFILibrary", Adapter(AS_IT_IS))

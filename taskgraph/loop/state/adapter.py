@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import metadata
-from pkgutil import resolve_name
+from pkgutil import iter_modules, resolve_name
 from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
@@ -26,6 +26,9 @@ from taskgraph.loop.state.origin import imported, own_work
 
 ENTRY_POINTS = "taskgraph.adapters"
 """The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
+
+USE_STEPS = "To keep the communicators of MPI and of libraries, write `for step in tg.steps(n)` without tg.run"
+"""Ends each refusal of a program for its communicator."""
 
 
 class Adapter(NamedTuple):
@@ -319,6 +322,12 @@ _num_modules = -1
 def offer(library: str, adapter: str) -> None:
     """Name a module, or ``module:function``, that is imported or called once a library has been imported."""
     _offers.append((library, adapter))
+
+
+def offer_package(name: str, path: Iterable[str]) -> None:
+    """Offer each module of a package for the library that has its name."""
+    for module in iter_modules(path):
+        offer(module.name, f"{name}.{module.name}")
 
 
 def load_adapters() -> None:

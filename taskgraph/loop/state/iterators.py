@@ -25,6 +25,7 @@ class Position(NamedTuple):
     """How to make an iterator again that continues at the same element.
 
     Another iterator that it takes its elements from, as in a ``zip``, is a part of it, and has a position of its own.
+    Checkpoints have checksums of its `repr`, so the names of the class and its fields must stay.
     """
 
     make: Callable[..., Any]

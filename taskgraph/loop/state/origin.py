@@ -92,7 +92,10 @@ def runs_program(thread: threading.Thread) -> bool:
 WITH_OWN_FILES = {"taskgraph", "multiprocessing", "logging", "importlib"}
 """Packages and modules that open and look for files of their own. Adapters add theirs."""
 
-_BETWEEN = tuple(f"taskgraph.loop.{name}." for name in ("state", "sandbox", "process", "adapters"))
+_BETWEEN = tuple(
+    f"taskgraph.loop.{name}"
+    for name in ("state.", "adapters.", "steps.written_files", "run.sandbox.", "run.process.", "run.adapters.")
+)
 """Our functions that the program calls in place of those of Python."""
 
 

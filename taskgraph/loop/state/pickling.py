@@ -54,7 +54,7 @@ class CannotCopy(pickle.PicklingError):
 def dumps(value: object) -> bytes:
     """Pickle a value that refers to nothing else, such as a received one. `loads` reads it."""
     stream = io.BytesIO()
-    StatePickler(stream, {}, _NO_TASK, None).dump(value)
+    StatePickler(stream, {}, NO_TASK, None).dump(value)
     return stream.getvalue()
 
 
@@ -66,7 +66,7 @@ def loads(pickled: bytes) -> Any:
 def pack(value: object) -> Packed:
     """Pickle a value that refers to nothing else. Its large arrays are not copied."""
     stream = io.BytesIO()
-    pickler = StatePickler(stream, {}, _NO_TASK, [])
+    pickler = StatePickler(stream, {}, NO_TASK, [])
     pickler.dump(value)
     return Packed(stream.getvalue(), tuple(pickler.large or ()))
 
@@ -76,7 +76,9 @@ def unpack(parts: Sequence[Stored]) -> Any:
     return StateUnpickler(from_parts(parts)).load()
 
 
-_NO_TASK = object()
+NO_TASK = object()
+"""Takes the place of the task where there is none."""
+
 _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
 _MOST_NESTED = 100
@@ -101,7 +103,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
     Appends large values to `large`, unless that is None. `memory` contains the arrays and tensors that the function has
     too. New ones may share their memory. `around` names the variables that functions may share with a running one, by
     the code of the function, and tells whether they may be assigned again. `is_deep` says that long chains of objects
-    need a deeper recursion than Python allows. Then some objects are made first, and filled later.
+    need a deeper recursion than Python allows. Then some objects are made first, and filled later. `is_state`
+    says that the value is the state of a loop, and no result or message.
     """
 
     def __init__(
@@ -112,10 +115,11 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         large: list[Large] | None,
         memory: Sequence[object] = (),
         *,
+        is_state: bool = False,
         is_deep: bool = False,
     ) -> None:
         super().__init__(stream, protocol=5)
-        self._is_deep = is_deep
+        self._is_state, self._is_deep = is_state, is_deep
         self._nested = 0
         self._later: list[tuple[object, object]] = []
         self._memory = [make(memory) for make in libraries.shared_memory]
@@ -195,7 +199,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         path = self.paths.get(id(value))
         if path is not None:
             return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
-        if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._task is not _NO_TASK:
+        if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._is_state:
             self._scratch.add(id(value))  # the loop has made it, so a restart needs a copy
             self._later.append((value, None))
         if type(value) is float and value != value:
@@ -246,7 +250,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
-        cls, is_state = type(value), self._task is not _NO_TASK
+        cls, is_state = type(value), self._is_state
         if cls is np.ndarray:
             return self._reduce_array(value, is_state)
         reduce = adapter_of(cls).reduce
@@ -453,7 +457,7 @@ def kept_alive(state: object, paths: Mapping[int, str], task: object, is_deep: b
 
 class _StrongReferences(StatePickler):
     def __init__(self, *arguments: Any, is_deep: bool) -> None:
-        super().__init__(*arguments, is_deep=is_deep)
+        super().__init__(*arguments, is_state=True, is_deep=is_deep)
         self.found: set[int] = set()
 
     def persistent_id(self, value: Any) -> Any:

@@ -9,7 +9,6 @@ Rule 4: other large arrays are stored apart from the pickle, and never copied he
 
 from __future__ import annotations
 
-import collections
 import ctypes
 import io
 import pickle
@@ -17,22 +16,14 @@ import sys
 import types
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph.loop.cpython.flow import code_within, live_after, rebound_after
-from taskgraph.loop.process import settings
-from taskgraph.loop.process.outside import Outside
-from taskgraph.loop.process.private import PrivateValues
-from taskgraph.loop.process.process_wide import own_outputs
-from taskgraph.loop.sandbox.executors import wait_for_calls
-from taskgraph.loop.state import holdings, random_state
+from taskgraph.loop.cpython.flow import code_within, rebound_after
+from taskgraph.loop.state import holdings, random_state, settings
 from taskgraph.loop.state.adapter import adapter_of, libraries, load_adapters
-from taskgraph.loop.state.by_name import named_in_texts, not_kept
 from taskgraph.loop.state.cached_results import (
-    OWN_CACHE,
     Result,
     cached_functions,
     restore_results,
@@ -40,14 +31,15 @@ from taskgraph.loop.state.cached_results import (
     uses_variables_around,
 )
 from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
-from taskgraph.loop.state.entries import Entry, Slot, assign, delete, entries_of
-from taskgraph.loop.state.form import form_of
+from taskgraph.loop.state.entries import Entry, Slot, assign, delete
 from taskgraph.loop.state.kind import Hooks, Kind
-from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, can_be_pickled, kind_of
-from taskgraph.loop.state.listing import listing, sizes_of
+from taskgraph.loop.state.kinds import LOCK, OBJECT, can_be_pickled, kind_of
+from taskgraph.loop.state.listing import sizes_of
 from taskgraph.loop.state.locks import is_held
+from taskgraph.loop.state.outside import Outside
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import (
+    NO_TASK,
     CannotCopy,
     StatePickler,
     StateUnpickler,
@@ -56,7 +48,7 @@ from taskgraph.loop.state.pickling import (
 )
 from taskgraph.loop.state.register import look_at_names
 from taskgraph.loop.state.table import with_table
-from taskgraph.loop.state.views import base_of, own_memory
+from taskgraph.loop.state.views import base_of
 from taskgraph.loop.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
 from taskgraph.loop.state.writes import written_in_each_step
 from taskgraph.program.framework import LARGE_STATE
@@ -71,7 +63,14 @@ WATCHED = 1 << 20
 _LIST = "Make a list of what it yields: items = iter(list(...))"
 
 
-class Saved(NamedTuple):
+Found = dict[str, tuple[Any, Kind]]
+"""Objects that are restored in place, each with its kind, by path."""
+
+SavedOutside = tuple[list[tuple[str, Any]], list[tuple[str, Any]], Any]
+"""The fields `outside`, `names` and `settings` of `SavedState`."""
+
+
+class SavedState(NamedTuple):
     """A state that has been unpickled, and is not restored yet.
 
     Attributes
@@ -115,16 +114,14 @@ class Growth(NamedTuple):
 class LoopState:
     """The variables that a loop needs before a step, and all objects that they lead to.
 
+    Each kind of loop has a subclass, which says what else belongs to its state.
+
     Parameters
     ----------
-    frame
-        The frame of the function that contains the loop.
-    top
-        The outermost function whose variables belong to the state.
+    frames
+        The frames whose variables belong to the state. The first one contains the loop.
     task
-        The task that `comm` belongs to. It is not part of the state.
-    private
-        What the task has outside of its function.
+        The task that `comm` belongs to, if there is one. It is not part of the state.
     outer
         The state of the loop around this one, or None. Large arrays that a step of that loop has made are always
         stored, because they may contain old memory.
@@ -132,7 +129,7 @@ class LoopState:
     Attributes
     ----------
     outside
-        What the program uses outside of the function.
+        What the program uses without saving it.
 
     Raises
     ------
@@ -140,46 +137,29 @@ class LoopState:
         An object can neither be restored in place nor pickled.
     """
 
+    outside: Outside
+
     def __init__(
-        self,
-        frame: types.FrameType,
-        top: types.FunctionType,
-        task: object,
-        private: PrivateValues,
-        outer: LoopState | None = None,
+        self, frames: Sequence[types.FrameType], task: object = NO_TASK, outer: LoopState | None = None
     ) -> None:
         load_adapters()
         look_at_names()
-        self._frames = self._frames_of(frame, top)
-        self._task = task
-        self._private = private
-        self._found: dict[str, tuple[Any, Kind]] = {}
-        self._start = frame.f_lasti
-        self.is_within_step = False
+        self._frames, self._task = frames, task
+        self._leave_out = () if task is NO_TASK else (type(task),)
         self._is_deep = False
         self._loaded: set[type] = set()
         self._weak: list[weakref.ref[Any]] = []
         self._tried: dict[int, tuple[object, bool]] = {}  # keeps the results alive, so that no id is used twice
         variables = self._variables()
         self._names = list(variables)
-        modules: list[types.ModuleType] = []
-        roots = variables | random_state.of_thread() | _made_outside(private) | _made_outputs(private, type(task))
-        for path, value, kind in reach(roots, (type(task),), modules=modules):
-            if not (
-                adapter_of(type(value)).is_whole and value in private
-            ):  # a figure of the script is restored part by part
-                self._found[path] = value, kind
+        self._found = self._find(variables | random_state.of_thread())
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
-        self._paths = {id(value): path for path, (value, _) in self._found.items()}
-        tensors = {path: one for path, one in self._found.items() if one[1].is_tensor}
-        self._hooks = _FirstHooks(private.tensors | tensors)
-        inside = [value for value, _ in self._found.values()]
-        self.outside = self._outside_of(top, inside, modules)
-        self.outside.begin()
+        self._hooks = _FirstHooks(self._tensors())
+        self._paths = {id(value): path for path, value in self.known().items()}
+        self._paths.update((id(value), path) for path, (value, _) in self._found.items())
         inner = cached_functions({path: value for path, (value, _) in self._found.items()}, {})
         self._inner_cached = {path: one for path, one in inner.items() if uses_variables_around(one)}
-        self._num_shared = -1
         constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
         self._first: dict[str, int | None] = {  # a restore needs no checksums of what it fills
             path: None
@@ -187,18 +167,45 @@ class LoopState:
             if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
         }
 
-    def _frames_of(self, frame: types.FrameType, top: types.FunctionType) -> list[types.FrameType]:
-        """Return the frames whose variables belong to the state, the innermost one first."""
-        return list(_up_to(frame, top.__code__))
+    # ---- for subclasses ----
 
-    def _outside_of(self, top: types.FunctionType, inside: list[object], modules: list[types.ModuleType]) -> Outside:
-        """Return what the program uses beyond these frames."""
-        return Outside(top, self._frames, (type(self._task),), inside, modules, self._private)
+    def _variables(self) -> dict[str, object]:
+        """Return the variables of the state as they are now, by path."""
+        raise NotImplementedError
 
-    @property
-    def callers(self) -> Sequence[types.FrameType]:
-        """The frames of the functions that have called the one with the loop."""
-        return self._frames[1:]
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path."""
+        raise NotImplementedError
+
+    def _find(self, roots: Mapping[str, object]) -> Found:
+        """Return the objects that some variables lead to. `outside` is set afterwards at the latest."""
+        return {path: (value, kind) for path, value, kind in reach(roots, self._leave_out)}
+
+    def _tensors(self) -> Found:
+        """Return the tensors whose hooks belong to the state."""
+        return {path: one for path, one in self._found.items() if one[1].is_tensor}
+
+    def _take_outside(self) -> SavedOutside:
+        """Return what belongs to the state although no variable leads to it."""
+        return [], [], settings.take(lambda one: id(one) in self._all_paths())
+
+    def _restore_outside(self, saved: SavedState) -> None:
+        """Restore what `_take_outside` has returned."""
+        settings.restore(saved.settings)
+
+    def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
+        """Return the variables that the table of a checkpoint lists."""
+        return of_program(variables)
+
+    def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
+        """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
+        return {}
+
+    def differs_between_processes(self, path: str) -> bool:
+        """Return whether a value at module level was not the same in each process when the job began."""
+        return False
+
+    # ---- for all loops ----
 
     def _named_frames(self) -> Iterator[tuple[str, types.FrameType]]:
         """Yield each frame, with what is added to the names of its variables. A function may call itself."""
@@ -209,110 +216,16 @@ class LoopState:
             seen[name] = seen.get(name, 0) + 1
             yield f" of {name}" + (f" (call {seen[name]})" if seen[name] > 1 else ""), frame
 
-    def _variables(self) -> dict[str, object]:
-        """Return the variables that are read later, by name. The name of a caller's variable includes the caller."""
-        found = {}
-        for of, frame in self._named_frames():
-            values = frame.f_locals
-            at = self._start if self.is_within_step and frame is self._frames[0] else frame.f_lasti
-            alive = live_after(frame.f_code, at)
-            alive |= named_in_texts(frame, alive)
-            found.update({name + of: values[name] for name in sorted(alive) if name in values})
-        return found | holdings.variables()
-
-    def separate(self, name: str) -> None:
-        """Let arrays that a variable leads to own their memory, if they are the only views of it.
-
-        `np.linspace` returns such a view. It could not follow if a restored state has another number of elements.
-        """
-        seen = collections.Counter(id(base_of(one)) for one, _ in self._found.values() if isinstance(one, np.ndarray))
-        variables = self._variables()
-        reached = reach({name: variables[name]} if name in variables else {}, (type(self._task),))
-        arrays = [one for _, one, _ in reached if isinstance(one, np.ndarray)]
-        for array in arrays:
-            base = self._paths.get(id(base_of(array)), "")
-            if base.endswith(BASE) and seen[id(base_of(array))] == 1:
-                own_memory(array)
-                self._found[base] = self._found[self._paths[id(array)]]
-                self._first.pop(base, None)
-
-    def copy_of(self, name: str) -> Packed | None:
-        """Return a copy of a variable, given by name, and of all objects that it leads to. None: it lies outside."""
-        variables = self._variables()
-        if name not in variables:
-            return None
-        value = variables[name]
-        reached = {id(one) for _, one, _ in reach({name: value}, (type(self._task),))}
-        contents = [
-            (path, content)
-            for path, (one, kind) in self._found.items()
-            if id(one) in reached and (content := _content(path, one, kind)) is not None
-        ]
-        return self._dump((contents, value)).frozen()
-
-    def assign_copies(self, copies: Mapping[str, Packed]) -> None:
-        """Give variables, and the objects that they lead to, the values that they had when they were copied."""
-        variables = {}
-        for name, copy in copies.items():
-            unpickler = StateUnpickler(copy, self.known(), self._task)
-            contents, variables[name] = unpickler.load()
-            self._fill(contents, unpickler.iterators)
-        for of, frame in self._named_frames():
-            own = {
-                name: variables[name + of] for name in live_after(frame.f_code, frame.f_lasti) if name + of in variables
-            }
-            _bind(frame, own)
-
-    def fill_parts(self, copy: Packed, paths: Container[str]) -> None:
-        """Give some of the objects that a variable leads to the content that they had when it was copied."""
-        unpickler = StateUnpickler(copy, self.known(), self._task)
-        contents, _ = unpickler.load()
-        self._fill([one for one in contents if one[0] in paths], unpickler.iterators)
-
-    def prints(self) -> Prints:
-        """Return a checksum of each object that the variables lead to, by path."""
-        return fingerprint(_of_program(self._variables()), (type(self._task),))
-
-    def checksums(self) -> dict[str, tuple[int, int]]:
-        """Return two checksums of each variable: of all that it leads to, and of its form (`form_of`).
-
-        Variables outside of the function count if the task has changed them.
-        """
-        variables, leave_out = _of_program(self._variables()) | _made_outside(self._private), (type(self._task),)
-        return {
-            name: (checksum(fingerprint({"": value}, leave_out)), form_of(value, leave_out))
-            for name, value in variables.items()
-        }
-
-    @without_collections()
-    def entries(self) -> dict[str, Entry]:
-        """Return each value of the state by its path, with those outside of the function that the program uses."""
-        variables = self._variables()
-        roots = [
-            Slot(name + of, variables[name + of], frame, name)
-            for of, frame in self._named_frames()
-            for name in sorted(frame.f_locals)
-            if name + of in variables
-        ]
-        for path, (names, name) in self.outside.variables.items():
-            if name in names and (name or names[name]):  # no name: a cell, or the defaults of a function
-                roots.append(Slot(path, names[name], names if name else None, name))
-        return entries_of(roots, self._all_paths())
-
     def aliases(self, entries: Mapping[str, Entry]) -> dict[str, str]:
         """Return those paths of some entries whose objects are saved under another path, each with that path."""
         paths = self._all_paths()
         inside = ((path, paths.get(id(one.slot.value), path)) for path, one in entries.items())
         return {path: other for path, other in inside if other != path and other in self._found}
 
-    def differs_between_processes(self, path: str) -> bool:
-        """Return whether a value at module level was not the same in each process when the job began."""
-        return path in self._private.differing
-
     def assign(self, slot: Slot, value: object) -> None:
         """Let a variable, an attribute or an item refer to a value."""
         if isinstance(slot.holder, types.FrameType):
-            _bind(slot.holder, {slot.key: value})
+            bind(slot.holder, {slot.key: value})
         else:
             assign(slot.holder, slot.key, value)
 
@@ -321,23 +234,17 @@ class LoopState:
         if not isinstance(slot.holder, types.FrameType) and slot.parent:
             delete(slot.holder, slot.key)
 
-    def listing(self) -> str:
-        """Return a table of all objects that belong to the state."""
-        return listing(self._variables(), (type(self._task),))
-
     @without_collections()
     def sizes(self) -> dict[str, int]:
         """Return the bytes of each variable, with all that it leads to."""
-        return sizes_of(_of_program(self._variables()), (type(self._task),))
+        return sizes_of(of_program(self._variables()), self._leave_out)
 
     @without_collections()
-    def take(self, *, is_alone: bool = True, is_readable: bool = False) -> Packed:
+    def take(self, *, is_readable: bool = False) -> Packed:
         """Return the state as it is now. Its arrays are those of the program.
 
         Parameters
         ----------
-        is_alone
-            Whether no other task runs in this process. Otherwise arrays at module level soon contain something else.
         is_readable
             Whether the state may go into a checkpoint, and so needs a table.
 
@@ -346,22 +253,19 @@ class LoopState:
         Unkeepable
             A new object cannot be pickled.
         """
-        wait_for_calls()
-        self.outside.look_for_changes()
         self._look_at_locks()
         variables = self._variables()  # first, because the dictionary of a frame keeps old values alive until then
         self._let_arrays_end()
         contents = [
             (path, content)
             for path, (value, kind) in self._found.items()
-            if not self._is_same(path, value) and (content := _content(path, value, kind)) is not None
+            if not self._is_same(path, value) and (content := content_at(path, value, kind)) is not None
         ]
-        outside, names = self._changed_outside(is_alone)
+        outside, names, kept_settings = self._take_outside()
         types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
         deleted = [name for name in self._names if name not in variables]
         results = self._results()
         prints = self._fingerprint(variables)
-        kept_settings = settings.take(lambda one: id(one) in self._all_paths(), self._private)
         hooks = self._hooks.changed()
         self._weak.clear()
         try:
@@ -373,42 +277,6 @@ class LoopState:
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
         self._look_at_weak((contents, variables, outside, names, hooks))
         return with_table(state, self._readable(variables, outside)) if is_readable else state
-
-    def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
-        """Return the variables of the function, and those outside of it that lead to what the task has changed."""
-        changed = [path for path, _ in outside] + list(_made_outside(self._private))
-        found = _of_program(variables)
-        for path, (names, name) in self.outside.variables.items():
-            within = (f"{path}.", f"{path}[")
-            if name and name in names and any(one == path or one.startswith(within) for one in changed):
-                found[path] = names[name]
-        return found
-
-    def _changed_outside(self, is_alone: bool) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
-        """Return what the task has changed outside of its function: contents of objects, and variables."""
-        contents: list[tuple[str, Any]] = []
-        names: list[tuple[str, Any]] = []
-        for one in self._private.to_save():
-            one.kind.check(one.path, one.value)
-            if found := one.names(self._private.differing):
-                names.append((one.path, found))
-            else:
-                content = _content(one.path, one.value, one.kind, may_borrow=is_alone)
-                if one.kind is OWN_CACHE:  # what cannot be pickled is computed again
-                    content = [part for part in content if self._can_be_kept(part[-1])]
-                contents.append((one.path, (one.new_class, content)))
-        return contents, names
-
-    def _fill_outside(self, contents: Iterable[tuple[str, Any]], names: Iterable[tuple[str, Any]]) -> None:
-        """Restore what `_changed_outside` has returned."""
-        found = dict(contents)
-        for path, (assigned, deleted, tools) in names:
-            made = self._private.content_of(path) if tools else {}
-            first = self._private.at_start(path) or {}
-            all_names = first | assigned | {name: made[name] for name in tools if name in made}
-            now = {name: one for name, one in all_names.items() if name not in deleted}
-            found[path] = None, now
-        self._private.fill(found)
 
     def _results(self) -> list[Result]:
         """Return what cached functions have returned, and would return otherwise after a restart.
@@ -487,12 +355,12 @@ class LoopState:
     def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
         """Return the checksums of all that is not stored."""
         same = {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
-        return fingerprint(variables, (type(self._task),), same, hashed=hashed)
+        return fingerprint(variables, self._leave_out, same, hashed=hashed)
 
     def _dump(self, value: object) -> Packed:
         stream = io.BytesIO()
         memory = [self._found[path][0] for path in self._memory]
-        pickler = StatePickler(stream, self._all_paths(), self._task, [], memory, is_deep=self._is_deep)
+        pickler = StatePickler(stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep)
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
             for code in code_within(frame.f_code):
@@ -517,14 +385,10 @@ class LoopState:
     def known(self) -> dict[str, object]:
         """Return the objects that a saved state refers to by their paths."""
         found = {path: value for path, (value, _) in self._found.items()}
-        return dict(self._hooks.objects()) | self.outside.objects | self._private.objects | found
+        return dict(self._hooks.objects()) | self.outside.objects | found
 
     def _all_paths(self) -> dict[int, str]:
-        """Return the paths of the objects that the restored function has too, by id. A step may have imported some."""
-        if len(self._private.objects) != self._num_shared:
-            self._num_shared = len(self._private.objects)
-            outside = dict(self._hooks.objects()) | self.outside.objects | self._private.objects
-            self._paths = {id(value): path for path, value in outside.items()} | self._paths
+        """Return the paths of the objects that the restored function has too, by id."""
         return self._paths
 
     def _culprit(
@@ -567,22 +431,19 @@ class LoopState:
             )
         self._let_arrays_end()
 
-    def load(self, state: Packed, find: Callable[[str], object] | None = None) -> Saved:
+    def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` returns the object for a path that the program does not have."""
         unpickler = StateUnpickler(state, self.known(), self._task, find=find)
         parts = unpickler.load()
-        fixed = Saved._fields.index("hooks")
-        return Saved._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+        fixed = SavedState._fields.index("hooks")
+        return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
 
-    def apply(self, saved: Saved) -> None:
+    def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. What the program does not have is left out."""
         for path, cls in saved.classes:
             if path in self._found:
                 self._found[path][0].__class__ = cls
-        known = self._private.objects
-        outside, names = ([one for one in some if one[0] in known] for some in (saved.outside, saved.names))
-        self._fill_outside(outside, names)
-        settings.restore(saved.settings)
+        self._restore_outside(saved)
         self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
         for path in [path for path, number in self._first.items() if number is None]:
             self._first[path] = checksum(self._found[path][0])
@@ -594,11 +455,7 @@ class LoopState:
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
             own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
             gone = [name for name in local if name + of in saved.deleted and name not in frame.f_code.co_freevars]
-            _bind(frame, own if of else own | self._not_kept(frame, [*own, *gone]), gone)
-
-    def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
-        """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
-        return not_kept(frame, kept)
+            bind(frame, own if of else own | self._not_kept(frame, [*own, *gone]), gone)
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
@@ -611,15 +468,7 @@ class LoopState:
             iterator.__setstate__(index)
 
 
-def _up_to(frame: types.FrameType | None, top: types.CodeType) -> Iterator[types.FrameType]:
-    while frame is not None:
-        yield frame
-        if frame.f_code is top:
-            return
-        frame = frame.f_back
-
-
-def _bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
+def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
     """Assign local variables of a function that is being executed, and delete some, which only Python 3.11 can do."""
     names = frame.f_locals
     names.update(variables)
@@ -631,29 +480,6 @@ def _bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequ
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
 
 
-def _made_outputs(private: PrivateValues, cls: type) -> dict[str, object]:
-    """Return what `own_outputs` finds of the function itself, if it can be kept. `cls` is left out."""
-    found = {}
-    for path, one in own_outputs().items():
-        if one not in private and not private.is_shared(one):
-            with suppress(Unkeepable):
-                collections.deque(reach({path: one}, (cls,)), maxlen=0)
-                found[path] = one
-    return found
-
-
-def _made_outside(private: PrivateValues) -> dict[str, object]:
-    """Return what the function itself has put outside of itself, by path."""
-    found: dict[str, object] = {}
-    for one in private.to_save():
-        if names := one.names():
-            found.update((one.path + name, value) for name, value in names[0].items())
-        elif not adapter_of(type(one.value)).is_whole:
-            new = (part for part in one.kind.parts(one.value) if not (part[1] in private or private.is_shared(part[1])))
-            found.update((one.path + label, part) for label, part in new)
-    return found
-
-
 def _may_stay(value: Any) -> bool:
     """Return whether a value is an array that is stored only if it changes."""
     if type(value) is not np.ndarray or base_of(value) is not None or value.dtype.hasobject:
@@ -661,7 +487,7 @@ def _may_stay(value: Any) -> bool:
     return value.nbytes >= CONSTANT or not value.flags.writeable
 
 
-def _content(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> Any:
+def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> Any:
     """Return the state of an object. It need not be a copy if the object stays as it is until that is stored."""
     try:
         return kind.borrow(value) if may_borrow else kind.content(value)
@@ -671,7 +497,7 @@ def _content(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> A
         raise Refused(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
 
 
-def _of_program(variables: Mapping[str, object]) -> dict[str, object]:
+def of_program(variables: Mapping[str, object]) -> dict[str, object]:
     """Return variables without those that stand for what libraries hold."""
     return {name: value for name, value in variables.items() if name not in libraries.holdings}
 

@@ -260,7 +260,7 @@ class CheckpointRounds:
         if ending is not None:
             self.ask_end(ending)
             self.schedule.due = math.inf
-        elif waiting is None and (news := stop.news(newest, now, is_pinned=self._config.placement == "pinned")):
+        elif waiting is None and (news := stop.news(newest, now, uses_steps=self._config.placement == "steps")):
             log.warning("%s", news)
         return POLL_S
 

@@ -30,6 +30,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import StopRequested
 from taskgraph.protocol.inventory import NO_END
+from taskgraph.protocol.pacing import Pace
 from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at, saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
@@ -40,9 +41,6 @@ from taskgraph.runtime.state.task_files import CheckpointReader
 from taskgraph.runtime.worker.control import JobEnded
 
 log = logging.getLogger(__name__)
-
-OVERHEAD = 100
-"""The time between two copies of the state that no checkpoint needs is so many times the duration of a copy."""
 
 Tasks: TypeAlias = "list[tuple[Head, list[Memory]]]"
 """The headers and contents of the files of all tasks."""
@@ -85,7 +83,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._last: tuple[Name, Tasks] | None = None
         self._locate = locate
         self._recent: tuple[Name, Tasks] | None = None
-        self._copy_due = 0.0
+        self._pace, self._copy_due = Pace(), 0.0
         self._calls_done: dict[TaskId, int] = {}
         self._boundary = first
         self._at_boundary = threading.Lock()
@@ -151,8 +149,8 @@ class SingleProcessCheckpoints(NoSnapshots):
             return None
         else:
             ending = stop.ending(self._catalog.newest) if self._clock() >= stop.deadline else None
-        is_pinned = self._config.placement == "pinned"
-        if ending is None and (news := stop.news(self._catalog.newest, self._clock(), is_pinned=is_pinned)):
+        uses_steps = self._config.placement == "steps"
+        if ending is None and (news := stop.news(self._catalog.newest, self._clock(), uses_steps=uses_steps)):
             log.warning("%s", news)
         return ending
 
@@ -216,7 +214,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._recent = None  # first, to give its memory back
         self._calls_done.clear()
         self._recent = self._copy_all(order, replicas, final=False)
-        self._copy_due = self._clock() + OVERHEAD * (self._clock() - began)
+        self._pace.note(self._clock() - began)
+        self._copy_due = self._clock() + self._pace.due_s
         if is_due:
             self._start(partial(self._write, *self._recent))
             self._wait_before_stop()

@@ -23,7 +23,7 @@ _LEFT = ".left"
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class RosterEntry:
     """One rank of the host.
 
     Attributes
@@ -76,12 +76,12 @@ def has_left(directory: HostDir, index: int) -> bool:
     return not (directory.ranks / str(index)).exists()
 
 
-def read_roster(directory: HostDir) -> list[Entry]:
+def read_roster(directory: HostDir) -> list[RosterEntry]:
     """Return all ranks added so far, including those that have left."""
     return _read(directory.ranks)
 
 
-def close_roster(directory: HostDir) -> list[Entry]:
+def close_roster(directory: HostDir) -> list[RosterEntry]:
     """Make it impossible to add ranks, and return those added until now."""
     closed = directory.ranks.with_name("ranks.closed")
     with contextlib.suppress(FileNotFoundError):  # closed already
@@ -89,12 +89,12 @@ def close_roster(directory: HostDir) -> list[Entry]:
     return _read(closed)
 
 
-def _read(ranks: Path) -> list[Entry]:
+def _read(ranks: Path) -> list[RosterEntry]:
     entries = (_entry(path) for path in sorted(ranks.iterdir()))
     return [entry for entry in entries if entry is not None]
 
 
-def _entry(path: Path) -> Entry | None:
+def _entry(path: Path) -> RosterEntry | None:
     """Read one file. Return None if it is a draft, or was just renamed: then the bell rings again."""
     index = path.name.removesuffix(_LEFT)
     if not index.isdigit():
@@ -105,4 +105,4 @@ def _entry(path: Path) -> Entry | None:
         return None
     pid, start = map(int, line.split())
     files = tuple(LeftFile(*fields) for fields in json.loads(text))
-    return Entry(int(index), Process(pid, start), files, path.name.endswith(_LEFT))
+    return RosterEntry(int(index), Process(pid, start), files, path.name.endswith(_LEFT))

@@ -111,7 +111,7 @@ def _is_stuck(directory: HostDir, index: int, waited_s: float) -> bool:
 def ask_for_stacks(coordinator: Coordinator, hosts: int) -> dict[Rank, str]:
     """Return where the ranks are, as far as so many keepers answer within a few seconds. Raises CoordinatorError."""
     token, answers = secrets.token_hex(8), list[dict[str, list[Rank]]]()
-    coordinator.write(etcd_keys.ask_for(etcd_keys.Request.STACKS, token).entries)
+    coordinator.write(etcd_keys.ask_for(etcd_keys.JobRequest.STACKS, token).entries)
     deadline = time.monotonic() + _ANSWER_S
     while len(answers) < hosts and time.monotonic() < deadline:
         time.sleep(0.1)

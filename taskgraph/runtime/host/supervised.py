@@ -14,13 +14,12 @@ import contextlib
 import hashlib
 import itertools
 import json
-import os
 import re
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Self
 
 from taskgraph.backends.files import read_process, write_atomically, write_process
 from taskgraph.backends.mpi_files import LeftFile
@@ -31,18 +30,15 @@ from taskgraph.protocol.attempts import attempt_id_of
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import Pulse
-from taskgraph.protocol.relaunch import EndedAttempt
 from taskgraph.runtime.host.directory import machine, remove_private
-from taskgraph.runtime.host.user_directory import check_private, make_in_user_directory
+from taskgraph.runtime.host.user_directory import check_private
 
 _TEXT = re.compile(r"(\d{1,4})(\+?)(?:/(\d+))?:([0-9a-f]{13}):(?:(\d+):)?(/.+)")
-_DIGITS = 13
+DIGITS = 13
 _NAP_S = 0.005
-_TOGETHER_S = 1.0
-"""Deaths within so many seconds are one failure: a launcher ends the other ranks, or a host is lost."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class SupervisedAttempt:
     """One attempt of a supervised run, for one of its jobs.
 
@@ -57,7 +53,7 @@ class SupervisedAttempt:
     job
         The number of the job, from 0.
     has_state
-        Whether an earlier attempt has saved the state of a program with pinned tasks.
+        Whether an earlier attempt has saved the state of a program with `taskgraph.steps`.
     first_ranks
         The number of ranks of the first attempt. Later ones may have more or fewer.
     """
@@ -66,11 +62,17 @@ class SupervisedAttempt:
     supervisor_id: str
     directory: Path
     job: int = 0
-    has_state: bool = field(default=False, compare=False)
-    first_ranks: int = field(default=0, compare=False)
+    has_state: bool = False
+    first_ranks: int = 0
+
+    def __eq__(self, other: object) -> bool:  # the supervisor has a subclass
+        return isinstance(other, SupervisedAttempt) and self.attempt_id == other.attempt_id
+
+    def __hash__(self) -> int:
+        return hash(self.attempt_id)
 
     @classmethod
-    def decode(cls, text: str) -> SupervisedAttempt:
+    def decode(cls, text: str) -> Self:
         """Decode the option. Raises UsageError if no supervisor wrote it."""
         match = _TEXT.fullmatch(text)
         if match is None:
@@ -87,7 +89,7 @@ class SupervisedAttempt:
         """An id that the attempts of this job share: an attempt may use snapshots of the previous one."""
         if not self.job:
             return self.supervisor_id
-        return hashlib.blake2b(f"{self.supervisor_id}.{self.job}".encode()).hexdigest()[:_DIGITS]
+        return hashlib.blake2b(f"{self.supervisor_id}.{self.job}".encode()).hexdigest()[:DIGITS]
 
     @property
     def attempt_id(self) -> str:
@@ -119,7 +121,7 @@ class SupervisedAttempt:
         self._write("ended", ending.encode().decode())
 
     def saved(self) -> None:
-        """Record that a program with pinned tasks has a state. It needs as many ranks in each later attempt."""
+        """Record that a program with `taskgraph.steps` has a state. It needs as many ranks in each later attempt."""
         self._write("saved", "")
 
     def lost(self, why: str) -> None:
@@ -158,12 +160,12 @@ class SupervisedAttempt:
     @property
     def crowding(self) -> int:
         """The largest number of ranks that share a slot. Only the machine of the supervisor knows it."""
-        return int(_read(self.directory / f"{self.number}.crowding") or 1)
+        return int(read_note(self.directory / f"{self.number}.crowding") or 1)
 
     @property
     def cause(self) -> str:
         """The failure that has ended the attempt before. Empty after a pause, and on other machines."""
-        return _read(self.directory / f"{self.number}.cause")
+        return read_note(self.directory / f"{self.number}.cause")
 
     def ledger_so_far(self) -> Ledger | None:
         """Return the ledger of the earlier attempts of this job, with the failures that ended them. None: it is new."""
@@ -187,13 +189,8 @@ class SupervisedAttempt:
 
     def last_pulse(self) -> Pulse | None:
         """Return what this job has told last, in this attempt or in an earlier one."""
-        text = _read(self.directory / f"pulse.{self.job}")
+        text = read_note(self.directory / f"pulse.{self.job}")
         return Pulse.decode(text) if text else None
-
-    def _deaths(self) -> list[Host]:
-        """Return the host of each death in this attempt, without those that follow at once from another one."""
-        found = sorted(json.loads(text) for text in map(_read, self.directory.glob(f"{self.number}.*.death.*")) if text)
-        return [one[1] for at, one in enumerate(found) if not at or one[0] - found[at - 1][0] > _TOGETHER_S]
 
     @property
     def is_given_up(self) -> bool:
@@ -225,6 +222,10 @@ class SupervisedAttempt:
         """Whether the job has ended, so that no other attempt resumes it."""
         return self._file("ended").exists()
 
+    def close(self) -> None:
+        """Remove the directory. This tells keepers that hold snapshots that there will be no other attempt."""
+        remove_private(self.directory)
+
     # ---- called by the ranks after the job ----
 
     def program_continues(self, *, survived: bool, has_result: bool) -> None:
@@ -248,143 +249,9 @@ class SupervisedAttempt:
             with contextlib.suppress(OSError):  # the supervisor has just removed the directory
                 write_process(self._file(f"program.{process.pid}"), process, "" if status is None else str(status))
 
-    # ---- called by the supervisor ----
 
-    @staticmethod
-    def new_id() -> str:
-        """Return a new `supervisor_id`."""
-        return os.urandom(7).hex()[:_DIGITS]
-
-    @classmethod
-    def begin(cls, base: Path | None = None) -> SupervisedAttempt:
-        """Make the directory, and return the first attempt."""
-        run_id = cls.new_id()
-
-        def make(user: Path) -> Path:
-            path = user / f"supervisor-{run_id[:8]}-0"
-            path.mkdir(mode=0o700)
-            try:
-                write_process(path / "owner", Process.current(), machine())
-            except OSError:
-                path.rmdir()
-                raise
-            return path
-
-        return cls(0, run_id, make_in_user_directory(make, base))
-
-    def next(self) -> SupervisedAttempt:
-        """Return the next attempt."""
-        has_state = self.has_state or self._file("saved").exists()
-        return replace(self, number=self.number + 1, job=0, has_state=has_state)
-
-    def notes(self, known: Mapping[str, str]) -> dict[str, str]:
-        """Return the files of the directory that are written once, by name. Those that are known are not read again."""
-        try:
-            names = [name for name in os.listdir(self.directory) if not name.startswith((".", "pulse"))]
-            names = [name for name in names if ".program." not in name]
-        except FileNotFoundError:
-            return dict(known)
-        found = {name: known[name] if name in known else _read(self.directory / name) for name in names}
-        return found if "owner" in found else dict(known)
-
-    def restore(self, notes: Mapping[str, str]) -> None:
-        """Make the directory again, which systemd removes at a logout."""
-
-        def make(user: Path) -> None:
-            if user == self.directory.parent:
-                self.directory.mkdir(mode=0o700, exist_ok=True)
-                for name, text in notes.items():
-                    write_atomically(self.directory / name, text)
-
-        make_in_user_directory(make, self.directory.parents[1])
-
-    def note_crowding(self, crowding: int) -> None:
-        """Note the largest number of ranks that share a slot."""
-        write_atomically(self.directory / f"{self.number}.crowding", str(crowding))
-
-    def note_cause(self, why: str) -> None:
-        """Note which failure has ended the attempt before this one."""
-        with contextlib.suppress(OSError):
-            write_atomically(self.directory / f"{self.number}.cause", why)
-
-    def hold(self) -> None:
-        """Let the ranks of this attempt wait before they take over the snapshots."""
-        write_atomically(self._file("held"), "")
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether all ranks of an attempt that is held have started."""
-        return self._file("ready").exists()
-
-    def release(self) -> None:
-        """Let an attempt that is held go on."""
-        self._file("held").unlink()
-
-    def forget(self) -> None:
-        """Remove all news of an attempt that has never begun, so that another one can have its number."""
-        for path in self.directory.glob(f"{self.number}.*"):
-            path.unlink(missing_ok=True)
-
-    def deaths_by_host(self) -> Counter[Host]:
-        """Return how often ranks have died on each host, up to this attempt."""
-        attempts = (replace(self, number=number) for number in range(self.number + 1))
-        return Counter(host for attempt in attempts for host in attempt._deaths())
-
-    def left_files(self) -> set[LeftFile]:
-        """Return the files of MPI that the keepers of this attempt have left to its launcher."""
-        texts = map(_read, self.directory.glob(f"{self.number}.*.files.*"))
-        return {LeftFile(*fields) for text in texts if text for fields in json.loads(text)}
-
-    def latest_job(self) -> SupervisedAttempt:
-        """Return this attempt for the job that the program started last."""
-        jobs = [int(path.name.split(".")[1]) for path in self.directory.glob(f"{self.number}.*.reached")]
-        return replace(self, job=max(jobs, default=0))
-
-    def has_running_programs(self) -> bool:
-        """Return True if the program of a rank on this machine continues after the job."""
-        processes = map(read_process, self._programs())
-        return any(process is not None and alive(process) for process in processes)
-
-    def outcome(self, status: int, interrupted: int = 0) -> EndedAttempt:
-        """Return the outcome of this attempt for this job, given the status of its launcher."""
-        statuses = [path.read_text(encoding="utf-8").split("\n")[1] for path in self._programs()]
-        return EndedAttempt(
-            status=status,
-            reached=self._file("reached").exists(),
-            job=self.job,
-            boundary=self.resumed_at()[0],
-            ending=self._ending(),
-            loss=_read(self._file("lost")),
-            survived=self._file("survived").exists(),
-            program_status=max((int(status) for status in statuses if status), default=0),
-            cut_off="" in statuses,
-            interrupted=interrupted,
-        )
-
-    def _programs(self) -> Iterator[Path]:
-        """Yield the file of each rank on this machine that has ended the job."""
-        return self.directory.glob(f"{self.number}.{self.job}.program.*")
-
-    def resumed_at(self) -> tuple[Epoch | None, str]:
-        """Return the boundary at which the attempt resumed, and why there. None: it did not get so far."""
-        try:
-            boundary, why = json.loads(self._file("resumed").read_text(encoding="utf-8"))
-            return int(boundary), str(why)
-        except (OSError, ValueError, TypeError):
-            return None, ""
-
-    def _ending(self) -> Ending | None:
-        try:
-            return Ending.decode(self._file("ended").read_bytes())
-        except (OSError, ValueError):
-            return None
-
-    def close(self) -> None:
-        """Remove the directory. This tells keepers that hold snapshots that there will be no other attempt."""
-        remove_private(self.directory)
-
-
-def _read(path: Path) -> str:
+def read_note(path: Path) -> str:
+    """Return what a file of the directory says, or an empty string if there is none."""
     try:
         return path.read_text(encoding="utf-8")
     except FileNotFoundError:

@@ -21,6 +21,7 @@ from itertools import chain, count
 from pathlib import Path
 from typing import TypeVar
 
+from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
 
 log = logging.getLogger(__name__)
@@ -119,7 +120,7 @@ def shared_memory() -> Path:
     UsageError
         The variable names no directory.
     """
-    if chosen := os.environ.get("TASKGRAPH_DIRECTORY"):
+    if chosen := from_environment("directory", os.environ):
         path = Path(os.path.expanduser(os.path.expandvars(chosen)))
         if not path.is_absolute() or not path.is_dir():
             raise UsageError(

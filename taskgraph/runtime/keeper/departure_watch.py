@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.processes import Process, print_for
-from taskgraph.backends.step_counters import read_counters
+from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.ids import Rank
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.departures import Counters, Departure
@@ -32,16 +32,17 @@ class DepartureWatch:
 
     needs_etcd = True
 
-    def __init__(self, directory: HostDir, spec: KeeperSpec) -> None:
-        self._directory, self._spec = directory, spec
+    def __init__(self, directory: HostDir, spec: KeeperSpec, status: RankStatusTable) -> None:
+        self._directory, self._spec, self._status = directory, spec, status
         self._ranks: Mapping[Rank, Counters] = {}
         self._departure: Departure | None = None
         self._since, self._patience_s = 0.0, PATIENCE_S
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Look at the ranks, and end the job if one of them cannot go on."""
-        ranks = dict(zip(self._spec.ranks, read_counters(self._directory.path), strict=False))
-        departure = self._last_departure(coordinator) if ranks and ranks == self._ranks else None
+        ranks = self._counters()
+        has_begun = any(one.meetings for one in ranks.values())
+        departure = self._last_departure(coordinator) if ranks == self._ranks and has_begun else None
         if departure is None or departure != self._departure:
             self._ranks, self._departure, self._since, self._patience_s = ranks, departure, now, PATIENCE_S
         elif now - self._since >= self._patience_s + self._spec.lease_s * departure.is_by_exception:
@@ -51,6 +52,9 @@ class DepartureWatch:
 
     def finish(self, coordinator: Coordinator) -> None:
         """Do nothing."""
+
+    def _counters(self) -> dict[Rank, Counters]:
+        return {rank: Counters(*self._status.counters(at)) for at, rank in enumerate(self._spec.ranks)}
 
     def _last_departure(self, coordinator: Coordinator) -> Departure | None:
         own, value = Departure.last_of(self._ranks), coordinator.read(etcd_keys.DEPARTURE).get(etcd_keys.DEPARTURE)
@@ -68,7 +72,7 @@ class DepartureWatch:
                 return _end_job(coordinator, departure.describe(ranks[index], "has gone on in it"), process)
         in_step = {index: one for index, one in living.items() if departure.is_in_step_of(self._ranks[ranks[index]])}
         dumps = dump_stacks(self._directory, in_step) if in_step else {}
-        if read_counters(self._directory.path) != list(self._ranks.values()):  # a stack may be of a later step
+        if self._counters() != self._ranks:  # a stack may be of a later step
             return None
         for index, dump in dumps.items():
             for stack in threads_of(dump):

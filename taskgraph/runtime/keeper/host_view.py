@@ -14,7 +14,7 @@ from taskgraph.backends.processes import Process, Watch, alive
 from taskgraph.backends.rank_status import write_on_death
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
-from taskgraph.runtime.host.roster import Entry, close_roster, has_left, read_roster
+from taskgraph.runtime.host.roster import RosterEntry, close_roster, has_left, read_roster
 from taskgraph.runtime.keeper.rank_watch import Death, RankWatch
 
 
@@ -46,7 +46,7 @@ class HostView:
         self._bell = os.open(directory.bell, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
         self._watch.add_descriptor(self._bell)
         self._ranks = RankWatch(partial(has_left, directory), spec.launcher, spec.lease_s)
-        self.roster: list[Entry] = []
+        self.roster: list[RosterEntry] = []
         self.files: set[LeftFile] = set()
         for process in (*spec.launcher, *([spec.supervisor] if spec.supervisor else [])):
             self._watch.add(process)
@@ -90,7 +90,7 @@ class HostView:
         """Record the files that MPI created for a rank that is about to be killed."""
         self.files.update(mpi_files({}, mapped_files(process)))
 
-    def _update(self, roster: list[Entry]) -> None:
+    def _update(self, roster: list[RosterEntry]) -> None:
         known = {entry.index for entry in self.roster}
         for entry in (one for one in roster if one.index not in known):
             write_on_death(self._directory.rank_status, entry.index, self._bell)

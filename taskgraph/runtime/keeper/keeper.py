@@ -255,10 +255,10 @@ class Keeper:
     def _grace_s(self) -> float:
         if self._ending is not None and self._ending.is_asked_for:  # at a pause a rank may still write its snapshots
             return self._spec.abort_grace_s if self._ending.epoch is not None else min(self._spec.abort_grace_s, 1.0)
-        if self._spec.placement != "pinned" or self._ending is None:
+        if self._spec.placement != "steps" or self._ending is None:
             return self._spec.abort_grace_s
         is_supervised = self._spec.supervised is not None
-        return keeper_phases.grace_of_pinned_s(self._ending, self._spec.abort_grace_s, is_supervised=is_supervised)
+        return keeper_phases.grace_of_steps_s(self._ending, self._spec.abort_grace_s, is_supervised=is_supervised)
 
     def _report_launcher(self) -> None:
         if self._sidecar is not None and self._spec.supervised is None:
@@ -325,6 +325,7 @@ class Keeper:
         failover = Failover(
             sidecar_id, backups=self._spec.backups, placement=self._spec.placement, lease_s=self._spec.lease_s
         )
+        departures = [DepartureWatch(self._directory, self._spec, self._rank_status)]
         slots, commits = SlotDir.open(self._directory.slots), CommitRecords.open(self._directory.commits)
         listener = KeeperListener(self._directory, self._spec, coordinator, failover)
         recovery = Recovery(
@@ -335,7 +336,7 @@ class Keeper:
             sidecar_id,
             on_end=self._on_end,
             rank_status=self._rank_status,
-            periodic=[lease, *[DepartureWatch(self._directory, self._spec)] * (self._spec.placement == "pinned")],
+            periodic=[lease, *departures * (self._spec.placement == "steps")],
             recovery=recovery,
             on_bug=lambda error: os._exit(1),  # a rank restarts the keeper
             patience=Patience(own=self._spec.etcd != "none", lost_after_s=self._spec.etcd_lost_after_s),
@@ -356,7 +357,7 @@ class Keeper:
         """Receive the end of the job; called in the sidecar's thread."""
         if self._spec.attempt is not None and ending.is_asked_for and ending.epoch is not None:
             self._spec.attempt.paused()
-        elif self._spec.attempt is not None and ending.lost and self._spec.placement == "pinned":
+        elif self._spec.attempt is not None and ending.lost and self._spec.placement == "steps":
             self._spec.attempt.lost(ending.describe())
         self._ended_at, self._ending = time.monotonic(), ending
         if self._relay is not None:

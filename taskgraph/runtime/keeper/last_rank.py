@@ -15,7 +15,7 @@ from contextlib import suppress
 from taskgraph.backends.process_handle import ProcessExit
 from taskgraph.backends.processes import Process, alive, kill, open_stderr, print_for
 from taskgraph.protocol.relaunch import ENDING
-from taskgraph.runtime.host.roster import Entry
+from taskgraph.runtime.host.roster import RosterEntry
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class LastRank:
         self._held = -1
         self._is_ending = False
 
-    def update(self, roster: Iterable[Entry]) -> None:
+    def update(self, roster: Iterable[RosterEntry]) -> None:
         """Hold the launcher if one rank is left, and it runs the job."""
         entries = list(roster)
         living = [entry.process for entry in entries if alive(entry.process)]

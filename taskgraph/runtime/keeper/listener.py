@@ -11,13 +11,13 @@ from taskgraph.backends.processes import alive
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Rank
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.etcd_keys import STACKS, Checkpoints, Request, request_key
+from taskgraph.protocol.etcd_keys import STACKS, Checkpoints, JobRequest, request_key
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.history import History
 from taskgraph.protocol.tombstone import Tombstone
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
-from taskgraph.runtime.host.roster import Entry, read_roster
+from taskgraph.runtime.host.roster import RosterEntry, read_roster
 from taskgraph.runtime.host.stacks import read_stacks
 
 
@@ -36,13 +36,13 @@ class KeeperListener:
         if attempt is not None and decision is not None and rank in decision.host_of and not self._failover.over:
             attempt.died(rank, decision.host_of[rank])
 
-    def on_request(self, request: Request) -> None:
+    def on_request(self, request: JobRequest) -> None:
         """Write the stacks of the ranks to etcd, if somebody asks for them."""
-        if request is Request.STACKS:  # in a thread: this one renews the lease, and a rank may take seconds
+        if request is JobRequest.STACKS:  # in a thread: this one renews the lease, and a rank may take seconds
             threading.Thread(target=self._tell_stacks, name="taskgraph-stacks", daemon=True).start()
 
     def _tell_stacks(self) -> None:
-        key, ranks_of = request_key(Request.STACKS), dict[str, list[Rank]]()
+        key, ranks_of = request_key(JobRequest.STACKS), dict[str, list[Rank]]()
         with contextlib.suppress(TaskgraphError, OSError):
             token = self._coordinator.read(key).get(key, b"").decode()
             living = {entry.index: entry.process for entry in read_roster(self._directory) if _runs(entry)}
@@ -57,5 +57,5 @@ class KeeperListener:
         """Do nothing: only ranks write checkpoints."""
 
 
-def _runs(entry: Entry) -> bool:
+def _runs(entry: RosterEntry) -> bool:
     return not entry.left and alive(entry.process)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from taskgraph.backends.process_handle import ProcessExit, ProcessHandle, killed_for_memory
 from taskgraph.backends.processes import Condition, Process, clock_of_machine, condition
 from taskgraph.protocol.tombstone import STOPPED_S, Evidence
-from taskgraph.runtime.host.roster import Entry
+from taskgraph.runtime.host.roster import RosterEntry
 
 JUMP_S = 1.0
 """A process that has not checked for this long, in seconds, was suspended."""
@@ -88,7 +88,7 @@ class RankWatch:
         """The seconds between two checks. They grow with the number of ranks, to use little of a core."""
         return max(_POLL_S, _POLL_PER_RANK_S * len(self._ranks)) if self._ranks else math.inf
 
-    def update(self, roster: Iterable[Entry]) -> None:
+    def update(self, roster: Iterable[RosterEntry]) -> None:
         """Update the ranks to watch."""
         self._memory_kills_before = self._memory_kills()
         for entry in roster:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 
 from taskgraph.backends.slots import SlotDir
-from taskgraph.protocol.pods import Held, Run
+from taskgraph.protocol.pods import Held, PodRun
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start.inheritance import directories
 from taskgraph.runtime.state.host_snapshots import read_inventory
 
 
-def holdings(run: Run | None, before: tuple[Held, ...]) -> tuple[Held, ...]:
+def holdings(run: PodRun | None, before: tuple[Held, ...]) -> tuple[Held, ...]:
     """Return the snapshots of the job that runs. While they move to a new attempt, return those of `before`."""
     if run is None or run.job is None:
         return ()

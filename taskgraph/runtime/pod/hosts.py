@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping
 
-from taskgraph.protocol.pods import Pod, Run, awaited
+from taskgraph.protocol.pods import Pod, PodRun, awaited
 from taskgraph.runtime.pod.agent import REPORT_S, Agent
 from taskgraph.runtime.pod.plan import PodPlan
 
@@ -40,7 +40,7 @@ class PodHosts:
         """Wait until there are the pods that the next attempt needs."""
         self.gather(lambda pods: self._agent.me.run)
 
-    def gather(self, run_of: Callable[[list[Pod]], Run | None]) -> list[Pod]:
+    def gather(self, run_of: Callable[[list[Pod]], PodRun | None]) -> list[Pod]:
         """Do the same, with the run that the pods tell of. Return them."""
         began, said_at = time.monotonic(), -_REMIND_S
         while True:

@@ -20,17 +20,17 @@ from typing import NoReturn
 from taskgraph.errors import TaskgraphError
 from taskgraph.protocol.attempts import ATTEMPTS
 from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.pods import FAILED, REPLACE, Departures, Pod, Run, Stop, may_have_begun, remembered
-from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.protocol.pods import FAILED, REPLACE, Departures, Pod, PodRun, PodStop, may_have_begun, remembered
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.pod.agent import REPORT_S, Agent
 from taskgraph.runtime.pod.holdings import holdings
 from taskgraph.runtime.pod.hosts import PodHosts
-from taskgraph.runtime.pod.notice import Notice
+from taskgraph.runtime.pod.notice import PodNotice
 from taskgraph.runtime.pod.plan import PodPlan
 from taskgraph.runtime.pod.succession import noted, take_over
 from taskgraph.runtime.pod.worker import LOOK_S
 from taskgraph.runtime.start.inheritance import directories
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.supervisor import Supervisor
 
@@ -43,7 +43,7 @@ _KUBELET_S = 5.0
 class Leader:
     """The work of pod 0."""
 
-    def __init__(self, agent: Agent, notice: Notice, plan: PodPlan, say: Callable[[str], None]) -> None:
+    def __init__(self, agent: Agent, notice: PodNotice, plan: PodPlan, say: Callable[[str], None]) -> None:
         self._agent, self._notice, self._plan, self._say = agent, notice, plan, say
         self._hosts = PodHosts(agent, plan, say)
         self._departures = Departures(plan.grace_s)
@@ -69,7 +69,7 @@ class Leader:
             if status == STOPPED_EARLY:
                 self._say("the job is stopped, with a checkpoint: the next pods go on from there")
             self._leave()
-        self._agent.report(run=replace(self._agent.me.run or Run(supervisor_id=""), status=status))
+        self._agent.report(run=replace(self._agent.me.run or PodRun(supervisor_id=""), status=status))
         if status:
             self._say(f"the program has failed with status {status}, and the Job with it")
             time.sleep(2 * REPORT_S)  # the others stay until Kubernetes ends them: else it might delete this log
@@ -89,7 +89,7 @@ class Leader:
         if run is not None and run.status is not None:
             return run.status
         first = self._first_attempt(run, pods)
-        run = run or Run(supervisor_id=first.supervisor_id, job=0 if first.number else None)
+        run = run or PodRun(supervisor_id=first.supervisor_id, job=0 if first.number else None)
         self._agent.report(run=replace(run, attempt=first.number))
         identity = self._agent.identity
         ssh = f"{sys.executable} -P {Path(__file__).with_name('__main__.py')}"
@@ -108,7 +108,7 @@ class Leader:
         self._supervisor = Supervisor(launch, limit, self._say, hang_timeout_s=hang_timeout_s, orchestrator=self._hosts)
         return self._supervisor.run(first)
 
-    def _first_attempt(self, run: Run | None, pods: list[Pod]) -> SupervisedAttempt:
+    def _first_attempt(self, run: PodRun | None, pods: list[Pod]) -> Attempt:
         if run is not None:
             self._say(
                 "this pod 0 takes over the run" + ("" if run.job is not None else ", and starts the program anew")
@@ -117,8 +117,8 @@ class Leader:
         if may_have_begun(pods, self._plan.pods):
             self._say("all pods are new, so the run can go on only from a checkpoint")
             ranks = self._plan.pods * self._plan.ranks
-            return take_over(Run(supervisor_id=SupervisedAttempt.new_id(), ranks=ranks, job=0))
-        return SupervisedAttempt.begin()
+            return take_over(PodRun(supervisor_id=Attempt.new_id(), ranks=ranks, job=0))
+        return Attempt.begin()
 
     # ---- the second thread ----
 
@@ -147,14 +147,14 @@ class Leader:
             for _, spec in directories(shared_memory(), run.supervisor_id):
                 self._writes_checkpoints = spec.writes_checkpoints
 
-    def _heed(self, verdict: Pod | Stop | None) -> None:
+    def _heed(self, verdict: Pod | PodStop | None) -> None:
         me = self._agent.me
         if self._notice.is_due:
             self._say("pod 0 has to end now")
             self._leave()
         if self._is_stopping or verdict is None:
             return
-        if isinstance(verdict, Stop):
+        if isinstance(verdict, PodStop):
             self._stop(verdict)
         elif verdict.address not in me.dismissed:
             self._say(f"pod {verdict.index} leaves, and the others have its state")
@@ -162,19 +162,19 @@ class Leader:
                 os._exit(REPLACE)  # an orderly end of the supervisor would end the run
             self._agent.report(dismissed=(verdict.address,))
 
-    def _stop(self, why: Stop) -> None:
+    def _stop(self, why: PodStop) -> None:
         """Let the job write a checkpoint. Between two attempts it cannot, so that waits for the next one."""
         run, running = self._agent.me.run, None if self._supervisor is None else self._supervisor.running
         if run is None or run.job is None or self._writes_checkpoints is False:
-            if why is Stop.ALL_LEAVE and (run is None or run.job is None):
+            if why is PodStop.ALL_LEAVE and (run is None or run.job is None):
                 self._leave()
-            if why is Stop.ALL_LEAVE:
+            if why is PodStop.ALL_LEAVE:
                 self._say(
                     "all pods end, and the job has no checkpoints: its state is lost. Use --volume or --checkpoint"
                 )
                 self._leave()
         elif self._supervisor is not None and running is not None and running.computes:
-            self._say("all pods end" if why is Stop.ALL_LEAVE else "a pod ends whose state no other has")
+            self._say("all pods end" if why is PodStop.ALL_LEAVE else "a pod ends whose state no other has")
             self._is_stopping = True
             self._supervisor.receive(signal.SIGTERM)
 

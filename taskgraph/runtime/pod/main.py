@@ -18,7 +18,7 @@ from taskgraph.errors import UsageError
 from taskgraph.runtime.keeper.relaunch_wait import AGENT
 from taskgraph.runtime.pod.agent import Agent
 from taskgraph.runtime.pod.leader import Leader
-from taskgraph.runtime.pod.notice import Notice
+from taskgraph.runtime.pod.notice import PodNotice
 from taskgraph.runtime.pod.plan import PodPlan
 from taskgraph.runtime.pod.worker import work
 
@@ -32,7 +32,7 @@ def run_pod(plan: PodPlan, say: Callable[[str], None]) -> int:
         This is no pod of the manifest, or its image lacks something.
     """
     identity = Identity.of(os.environ)
-    notice = Notice(plan.grace_s)
+    notice = PodNotice(plan.grace_s)
     signal.signal(signal.SIGUSR1, lambda number, frame: None)  # only a supervisor can act on it
     _complete_environment()
     launcher = find_launcher(built_with(), os.environ)

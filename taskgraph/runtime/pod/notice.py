@@ -9,7 +9,7 @@ from types import FrameType
 _MARGIN_S = 3.0
 
 
-class Notice:
+class PodNotice:
     """Takes SIGTERM from its creation on.
 
     Parameters

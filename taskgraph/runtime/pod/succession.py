@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.pods import Pod, Run
+from taskgraph.protocol.pods import Pod, PodRun
 from taskgraph.protocol.pulse import Pulse
-from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.running import Running
 
 
-def noted(run: Run, running: Running, pods: Sequence[Pod]) -> Run:
+def noted(run: PodRun, running: Running, pods: Sequence[Pod]) -> PodRun:
     """Return the record of a run, brought up to date from its current attempt."""
     job, index_of = running.attempt.latest_job(), {address: index for index, address in run.members}
     index_of |= {pod.address: pod.index for pod in pods}
@@ -27,10 +27,10 @@ def noted(run: Run, running: Running, pods: Sequence[Pod]) -> Run:
     return replace(run, job=job.job, tasks=pulse.tasks if pulse else run.tasks, pulse=pulse.encode() if pulse else "")
 
 
-def take_over(run: Run) -> SupervisedAttempt:
+def take_over(run: PodRun) -> Attempt:
     """Return the first attempt of a supervisor that continues the run of a lost one."""
     lost = replace(
-        SupervisedAttempt.begin(),
+        Attempt.begin(),
         supervisor_id=run.supervisor_id,
         number=run.attempt,
         job=run.job or 0,

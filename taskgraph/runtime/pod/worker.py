@@ -10,7 +10,7 @@ from taskgraph.backends.processes import kill
 from taskgraph.protocol.pods import QUIET_S, REPLACE, Pod
 from taskgraph.runtime.pod.agent import Agent
 from taskgraph.runtime.pod.holdings import holdings
-from taskgraph.runtime.pod.notice import Notice
+from taskgraph.runtime.pod.notice import PodNotice
 
 LOOK_S = 0.2
 _ALONE_S = 20.0
@@ -18,7 +18,7 @@ _ALONE_S = 20.0
 would take that for the end of the job and remove the snapshots."""
 
 
-def work(agent: Agent, notice: Notice, say: Callable[[str], None]) -> int:
+def work(agent: Agent, notice: PodNotice, say: Callable[[str], None]) -> int:
     """Serve pod 0, and those that replace it. Return the exit status of the pod."""
     followed, heard_at = "", time.monotonic()
     say(f"pod {agent.me.index} waits for pod 0, whose log has the output of all ranks")
@@ -42,7 +42,7 @@ def work(agent: Agent, notice: Notice, say: Callable[[str], None]) -> int:
         time.sleep(LOOK_S)
 
 
-def _may_leave(me: Pod, first: Pod | None, notice: Notice) -> bool:
+def _may_leave(me: Pod, first: Pod | None, notice: PodNotice) -> bool:
     if notice.is_due or (me.run is not None and me.run.status is not None):
         return True
     if first is None:

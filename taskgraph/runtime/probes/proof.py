@@ -107,7 +107,7 @@ class ProofWriter:
         os.write(self._file, line.encode() + b"\n")
 
 
-class Content(NamedTuple):
+class ProvenContent(NamedTuple):
     """The protected value of a task under one name.
 
     Attributes
@@ -122,16 +122,16 @@ class Content(NamedTuple):
     why: str
 
 
-def contents(replica: Replica) -> dict[str, Content]:
+def contents(replica: Replica) -> dict[str, ProvenContent]:
     """Return the protected state of a task, by name. Calls user code: ``save``, and the unpickling of its objects."""
     found = {}
     for name, value in replica.state.items():
         if isinstance(value, np.ndarray):
-            found[name] = Content(list(leaves(value, name)), "")
+            found[name] = ProvenContent(list(leaves(value, name)), "")
             continue
         data = bytes(value.save())
         try:
-            found[name] = Content(leaves_of(data, name), "")
+            found[name] = ProvenContent(leaves_of(data, name), "")
         except Incomparable as error:
-            found[name] = Content([(name, data)], str(error))
+            found[name] = ProvenContent([(name, data)], str(error))
     return found

@@ -14,7 +14,7 @@ from taskgraph.backends.launcher import survives
 from taskgraph.config import Config
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position, Pulse
+from taskgraph.protocol.pulse import JobPosition, Pulse
 from taskgraph.runtime.start.site import Site
 
 if TYPE_CHECKING:
@@ -58,14 +58,14 @@ class Account:
         decision: Decision,
         ledger: Ledger,
         crowding: int,
-        position: Callable[[], Position],
+        position: Callable[[], JobPosition],
     ) -> None:
         self._config, self._site, self._crowding, self._position = config, site, crowding, position
         self.ledger = ledger
         self._lock = threading.Lock()
         self._began_at: float | None = None
         self._recovered_at = -math.inf
-        self._last_seen = Position("step", 0, is_in_loop=False)
+        self._last_seen = JobPosition("step", 0, is_in_loop=False)
         self._is_beside = site.attempt is not None and site.attempt.supervisor() is not None
         self._adopt(decision)
 
@@ -97,7 +97,7 @@ class Account:
                 self._tell(position)
         return PULSE_S
 
-    def close(self, position: Position) -> Ledger:
+    def close(self, position: JobPosition) -> Ledger:
         """Return the ledger. Other code has followed the last steps, so they count only right after a failure."""
         with self._lock:
             if position.done and self.ledger.interrupted_at is not None:
@@ -107,12 +107,12 @@ class Account:
     def finish(self, coordinator: Coordinator) -> None:
         """Do nothing."""
 
-    def _note(self, position: Position) -> None:
+    def _note(self, position: JobPosition) -> None:
         now = time.time()
         self._began_at = self._began_at or now
         self.ledger.note(now, position.earlier + position.done, position.earlier)
 
-    def _tell(self, position: Position) -> None:
+    def _tell(self, position: JobPosition) -> None:
         config, decision, attempt = self._config, self._decision, self._site.attempt
         assert attempt is not None
         self.ledger.alive_at = time.time()
@@ -125,7 +125,7 @@ class Account:
             hosts=list(decision.ranks_of),
             ledger=self.ledger,
             ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
-            is_pinned=config.placement == "pinned",
+            uses_steps=config.placement == "steps",
             has_copies=self._has_copies,
             expects_end=not survives(os.environ) and time.monotonic() < self._recovered_at + _END_S,
         )

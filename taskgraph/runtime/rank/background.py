@@ -23,7 +23,7 @@ from taskgraph.protocol.ending import Ending, without_result
 from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.runtime.checkpoints.gate import Gate
 from taskgraph.runtime.checkpoints.writer import CheckpointThread
@@ -249,7 +249,7 @@ class BackgroundThreads:
         reached = self._rank_status.reached(self._site.index)
         return self._decision.boundary if reached is None else reached[0]
 
-    def _position(self) -> Position:
+    def _position(self) -> JobPosition:
         reached = self._rank_status.reached(self._site.index)
         if reached is None:
             return replace(self._observer.position(self._decision.boundary), is_in_loop=False)

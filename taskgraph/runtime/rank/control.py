@@ -17,7 +17,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import Evidence
 from taskgraph.record.activity import counts_as
 from taskgraph.runtime.checkpoints.gate import Gate
@@ -67,6 +67,7 @@ class RankControl:
     def __init__(
         self,
         rank: Rank,
+        *,
         sidecar: Sidecar,
         listener: RankListener,
         timeline: Timeline,
@@ -78,7 +79,7 @@ class RankControl:
         gate: Gate,
         must_write: Callable[[Generation], bool],
         save: Callable[[Generation], str | None] = lambda generation: None,
-        close_account: Callable[[Position], Ledger] = lambda position: Ledger(),
+        close_account: Callable[[JobPosition], Ledger] = lambda position: Ledger(),
         loss_of_files: Callable[[], Ending | None] = lambda: None,
         on_recovered: Callable[[Recovered], None] = lambda recovered: None,
         on_finishing: Callable[[], None] = lambda: None,
@@ -99,7 +100,7 @@ class RankControl:
         self._loss_of_files = loss_of_files
         self._close_account = close_account
         self._on_recovered, self._on_finishing = on_recovered, on_finishing
-        self._interrupted_at: Position | None = None
+        self._interrupted_at: JobPosition | None = None
         self._decision: Decision | None = None
         self._paused: Generation | None = None
 
@@ -207,7 +208,7 @@ class RankControl:
         return 0 if reached is None else reached[0] + 1
 
     @property
-    def last_position(self) -> Position:
+    def last_position(self) -> JobPosition:
         """How far the job has come, once this rank has finished the last epoch."""
         return self._observer.position(self._epochs)
 

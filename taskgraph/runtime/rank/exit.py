@@ -19,6 +19,7 @@ from taskgraph.backends.launcher import detect, launchers, survives
 from taskgraph.backends.mpi_files import own_segments, remove_own_segments
 from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
+from taskgraph.config import from_environment
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.supervised import SupervisedAttempt
@@ -113,7 +114,7 @@ class _Exit:
         if detect(os.environ) is not None:
             note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
-            if "TASKGRAPH_SUPERVISED" in os.environ:  # MPICH's launcher passes on what the supervisor has blocked
+            if from_environment("supervised", os.environ):  # MPICH's launcher passes on what the supervisor has blocked
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
 
     def tell(self, status: int) -> None:

@@ -9,7 +9,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record.model import Event, Record
 from taskgraph.runtime.rank.timeline import Recovered
 
@@ -20,7 +20,7 @@ class Observer(Protocol):
     No method may raise an exception: the threads that keep the job alive call them.
     """
 
-    def position(self, epochs: Epoch) -> Position:
+    def position(self, epochs: Epoch) -> JobPosition:
         """Return how far the job is, if so many epochs are finished. Called on each rank, by any thread."""
 
     def progress(self, epochs: Epoch) -> None:
@@ -47,7 +47,7 @@ class Observer(Protocol):
     def closed(self, record: Record, kept_at: str | None) -> None:
         """Show where the time of the job went, and where its record is kept."""
 
-    def survived(self, ledger: Ledger, position: Position) -> None:
+    def survived(self, ledger: Ledger, position: JobPosition) -> None:
         """Show, at the end of a job that has had failures, a summary of them."""
 
     def failed(self, ending: Ending) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from taskgraph.backends.process_handle import ProcessHandle
 from taskgraph.backends.processes import Watch
 from taskgraph.runtime.host.directory import HostDir
-from taskgraph.runtime.host.roster import Entry, has_left, read_roster
+from taskgraph.runtime.host.roster import RosterEntry, has_left, read_roster
 from taskgraph.runtime.keeper.rank_watch import describe
 
 log = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class PeerProcessWatch:
         finally:
             self._watch.close()
 
-    def _watch_peer(self, peer: Entry) -> None:
+    def _watch_peer(self, peer: RosterEntry) -> None:
         """Wait until a rank's process ends. Report it as dead unless it has left the job in order."""
         handle = ProcessHandle(peer.process)
         self._watch.add(peer.process)

@@ -23,6 +23,7 @@ from taskgraph.backends.mpi import open_communicator, open_transport
 from taskgraph.backends.mpi_files import remove_own_segments
 from taskgraph.backends.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.backends.processes import Process, alive
+from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.backends.record_place import RecordPlace
 from taskgraph.backends.transport import Handlers, Transport
 from taskgraph.ids import Host
@@ -210,7 +211,7 @@ def _run(
         definition = replace(definition, handed_over=handed_over)
         ledger, crowding = open_ledger(communicator, site, decision)
         if definition.joined is not None:
-            definition.joined(communicator, site.local, directory.path)
+            definition.joined(communicator, site.local, RankStatusTable.open(directory.rank_status))
         decision = begin(communicator, config, site, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
@@ -282,21 +283,21 @@ def _worker(
     launched_by = launchers(Process.current())
     control = RankControl(
         site.rank,
-        background.sidecar,
-        background.listener,
-        background.timeline,
-        observer,
-        partial(end_all_ranks, communicator),
-        partial(shared.rank_status.reached, site.index),
-        background.adopted,
-        lambda: not all(map(alive, launched_by)),
-        gate,
-        background.must_write,
-        background.save_before_error,
-        background.account.close,
-        background.directory_watch.ending,
-        background.watching.recovered,
-        background.watching.finishing,
+        sidecar=background.sidecar,
+        listener=background.listener,
+        timeline=background.timeline,
+        observer=observer,
+        abort=partial(end_all_ranks, communicator),
+        reached=partial(shared.rank_status.reached, site.index),
+        adopted=background.adopted,
+        launcher_gone=lambda: not all(map(alive, launched_by)),
+        gate=gate,
+        must_write=background.must_write,
+        save=background.save_before_error,
+        close_account=background.account.close,
+        loss_of_files=background.directory_watch.ending,
+        on_recovered=background.watching.recovered,
+        on_finishing=background.watching.finishing,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
     return Worker(definition, site.rank, site.host, decision, connect, snapshots, control), control
@@ -312,8 +313,8 @@ def _work(
     definition: JobDefinition,
 ) -> int:
     """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
-    is_pinned = definition.config.placement == "pinned"  # its program has ended with the job
-    returns_result = definition.returns_result and not is_pinned
+    uses_steps = definition.config.placement == "steps"  # its program has ended with the job
+    returns_result = definition.returns_result and not uses_steps
     try:
         ending = Ending(status=worker.run())
     except JobEnded as ended:
@@ -327,7 +328,7 @@ def _work(
     trace.reached("end", ending)
     survived = bool(failures_before(worker.generation)) or background.has_lost
     if not ending.lost:
-        has_result = not is_pinned and (not returns_result or background.has_result)
+        has_result = not uses_steps and (not returns_result or background.has_result)
         _record_end(ending, site, directory, survived=survived, has_result=has_result)
     if ending.message or survived:
         return exit_without_mpi(ending.status)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from taskgraph.ids import Generation
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.etcd_keys import Checkpoints, Request
+from taskgraph.protocol.etcd_keys import Checkpoints, JobRequest
 from taskgraph.protocol.history import History
 from taskgraph.protocol.tombstone import Tombstone
 from taskgraph.runtime.rank.exit import exit_now
@@ -86,11 +86,11 @@ class RankListener:
         """Forward a record about checkpoints."""
         self._on_checkpoint(record)
 
-    def on_request(self, request: Request) -> None:
+    def on_request(self, request: JobRequest) -> None:
         """Forward a request for a pause or a checkpoint. The keeper answers that for stacks."""
-        if request is Request.PAUSE:
+        if request is JobRequest.PAUSE:
             self._on_pause()
-        elif request is Request.SAVE:
+        elif request is JobRequest.SAVE:
             self._on_save()
 
     def ending(self, timeout_s: float = 0.0) -> Ending | None:

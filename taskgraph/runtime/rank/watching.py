@@ -15,7 +15,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import CLOSED
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record.model import Event
 from taskgraph.runtime.host.statuses import write_status
 from taskgraph.runtime.rank.observer import Observer
@@ -103,7 +103,7 @@ class Watching:
             self._sampler.tell()
             recorder.end(self._for_good(ending), self._sources.position())
 
-    def close(self, ending: Ending | None = None, position: Position | None = None) -> None:
+    def close(self, ending: Ending | None = None, position: JobPosition | None = None) -> None:
         """Write the last record, and show where the time went. Idempotent."""
         self._sampler.close()
         recorder, self._recorder = self._recorder, None

@@ -29,7 +29,7 @@ from taskgraph.runtime.sidecar.etcd_state import WIPED, EtcdState
 log = logging.getLogger(__name__)
 
 
-class State(Enum):
+class EndState(Enum):
     """The state of a sidecar."""
 
     JOINING = auto()
@@ -98,32 +98,32 @@ class EndAction(Enum):
     """Continue without etcd: a job without failures does not need it."""
 
 
-def first_state(sidecar_id: SidecarId) -> State:
+def first_state(sidecar_id: SidecarId) -> EndState:
     """Return the first state of a sidecar.
 
     Ranks start after their run has claimed the name; a keeper may start before.
     """
-    return State.JOINING if sidecar_id.rank is None else State.RUNNING
+    return EndState.JOINING if sidecar_id.rank is None else EndState.RUNNING
 
 
-def step(state: State, event: EndEvent) -> tuple[State, EndAction | None]:
+def step(state: EndState, event: EndEvent) -> tuple[EndState, EndAction | None]:
     """Process one event. Return the new state, and what to do."""
     match state, event:
-        case State.OVER, EndRequested():
-            return State.OVER, EndAction.REFUSE
-        case State.OVER, _:
-            return State.OVER, None
+        case EndState.OVER, EndRequested():
+            return EndState.OVER, EndAction.REFUSE
+        case EndState.OVER, _:
+            return EndState.OVER, None
         case _, SidecarFailed():
-            return State.OVER, EndAction.DELIVER
+            return EndState.OVER, EndAction.DELIVER
         case _, EndRequested():
             return state, EndAction.WRITE_STATUS
         case _, RunIsOurs():
-            return State.RUNNING, None
-        case State.RUNNING, RunIsAnothers() | StatusSeen():
-            return State.OVER, EndAction.DELIVER
-        case State.RUNNING, RunIsAbsent():
-            return State.RUNNING, EndAction.LOSE_ETCD
-    return State.JOINING, None  # these keys belong to an earlier run
+            return EndState.RUNNING, None
+        case EndState.RUNNING, RunIsAnothers() | StatusSeen():
+            return EndState.OVER, EndAction.DELIVER
+        case EndState.RUNNING, RunIsAbsent():
+            return EndState.RUNNING, EndAction.LOSE_ETCD
+    return EndState.JOINING, None  # these keys belong to an earlier run
 
 
 def failure(sidecar_id: SidecarId, error: Exception) -> Ending:
@@ -243,12 +243,12 @@ class JobEnd:
     @property
     def over(self) -> bool:
         """Whether an ending was delivered."""
-        return self._state is State.OVER
+        return self._state is EndState.OVER
 
     @property
     def joining(self) -> bool:
         """Whether this run has not claimed the name of the job yet."""
-        return self._state is State.JOINING
+        return self._state is EndState.JOINING
 
     @property
     def has_requests(self) -> bool:

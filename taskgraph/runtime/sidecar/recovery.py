@@ -18,7 +18,15 @@ from taskgraph.errors import CoordinatorUnreachable
 from taskgraph.ids import Generation, Rank
 from taskgraph.protocol import etcd_keys, failover
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.etcd_keys import Checkpoints, JobEvent, RankDead, Request, Write, decode_deleted_key, decode_key
+from taskgraph.protocol.etcd_keys import (
+    Checkpoints,
+    JobEvent,
+    JobRequest,
+    RankDead,
+    Write,
+    decode_deleted_key,
+    decode_key,
+)
 from taskgraph.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
 from taskgraph.protocol.history import History
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
@@ -44,7 +52,7 @@ class RecoveryListener(Protocol):
     def on_checkpoint(self, record: Checkpoints) -> None:
         """Receive a record about checkpoints."""
 
-    def on_request(self, request: Request) -> None:
+    def on_request(self, request: JobRequest) -> None:
         """Receive a request of the supervisor. etcd may repeat it."""
 
 
@@ -161,7 +169,7 @@ class Recovery:
                 self._listener.on_tombstone(record.tombstone)
             elif isinstance(record, Checkpoints):
                 self._listener.on_checkpoint(record)
-            elif isinstance(record, Request):
+            elif isinstance(record, JobRequest):
                 self._listener.on_request(record)
 
     def run_once(self, coordinator: Coordinator) -> float:

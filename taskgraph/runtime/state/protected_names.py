@@ -64,7 +64,7 @@ class Step(NamedTuple):
         return f"[{self.key!r}]" if self.is_item else f".{self.key}"
 
 
-class Name(NamedTuple):
+class ProtectedName(NamedTuple):
     """A path from a task to a protected array, or to a view of one.
 
     Attributes
@@ -121,12 +121,12 @@ class ProtectedNames:
         self._task = task
         self._views = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
         self._state_of = {id(view.base): name for name, view in self._views.items()}
-        self._deleted: dict[str, Name] = {}
+        self._deleted: dict[str, ProtectedName] = {}
         for name, view in self._views.items():
             if not is_referred_to(view):
                 raise self._dropped(name, given.get(name))
         names = [
-            Name(path, self._state_of[id(_owner_of(array))], array)
+            ProtectedName(path, self._state_of[id(_owner_of(array))], array)
             for path, array in (_arrays_of(task) if self._views else ())
             if id(_owner_of(array)) in self._state_of
         ]
@@ -167,8 +167,8 @@ class ProtectedNames:
                     "array that protect returned survives a failure. Write into it, as in x[:] = ..., instead of "
                     "assigning a new array to x"
                 )
-        kept: list[Name] = []
-        changed: list[tuple[Name, Any]] = []
+        kept: list[ProtectedName] = []
+        changed: list[tuple[ProtectedName, Any]] = []
         for name in self._names:
             now = name.look_up(self._task)
             if _is_same(now, name.array):
@@ -211,7 +211,7 @@ class ProtectedNames:
             f"set {name} in each epoch before reading it"
         )
 
-    def _set_aside(self, name: Name, now: Any) -> bool:
+    def _set_aside(self, name: ProtectedName, now: Any) -> bool:
         """Delete a changed name if its array may lose it. Return False if the change is an error."""
         if now is _NOTHING:
             return True
@@ -228,7 +228,7 @@ class ProtectedNames:
         """Return the name of the protected array that `value` is, or is a view of."""
         return self._state_of.get(id(_owner_of(value))) if isinstance(value, np.ndarray) else None
 
-    def _described(self, name: Name) -> str:
+    def _described(self, name: ProtectedName) -> str:
         return f"{'a view of ' if name.is_view else ''}the protected array {name.state!r}"
 
     def _current_links(self) -> list[tuple[Any, Any, Any]]:
@@ -245,7 +245,7 @@ class ProtectedNames:
                 owner = value
         return list(links.values())
 
-    def _lost(self, name: Name, now: Any, epoch: Epoch) -> UsageError:
+    def _lost(self, name: ProtectedName, now: Any, epoch: Epoch) -> UsageError:
         """Return the error for a name that no longer refers to its protected array."""
         other = self._protected(now)
         lead = (
@@ -275,7 +275,7 @@ class ProtectedNames:
         )
 
 
-def _written(name: Name) -> str:
+def _written(name: ProtectedName) -> str:
     """Return the statement that writes into an array in place."""
     return f"{name}[{'...' if name.array.ndim == 0 else ':'}] = ..."
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -16,6 +15,7 @@ from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
 from taskgraph.backends.checkpoint_values import Summary
+from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
@@ -70,7 +70,7 @@ class JobDefinition:
         Says where the job is at a boundary, for messages.
     joined
         Called on each rank before the first epoch, with the communicator of all ranks, the ranks of this host, and the
-        directory of this host.
+        table of their statuses.
     watched
         Tells the sampler what a loop program does. None: this is a graph program.
     handed_over
@@ -84,7 +84,7 @@ class JobDefinition:
     compare: Callable[[Intracomm], None] | None = None
     resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
     locate: Locate = epoch_at
-    joined: Callable[[Intracomm, Sequence[Rank], Path], None] | None = None
+    joined: Callable[[Intracomm, Sequence[Rank], RankStatusTable], None] | None = None
     watched: Watched | None = None
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
 

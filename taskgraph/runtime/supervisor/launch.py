@@ -17,6 +17,7 @@ from taskgraph.backends.hosts import Hosts, ListedHosts, ThisMachine, is_this_ma
 from taskgraph.backends.mpi_version import built_with
 from taskgraph.backends.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.backends.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.backends.preload import preloading
 from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.errors import UsageError
 from taskgraph.protocol.placement import without_node
@@ -180,7 +181,7 @@ class Launch:
             The hosts that have live ranks.
         """
         alive = [host for host in before.ranks_of if any(is_same_host(host, without_node(name)) for name in running)]
-        can_grow = self.ranks is None and pulse is not None and not needs_all and not pulse.is_pinned
+        can_grow = self.ranks is None and pulse is not None and not needs_all and not pulse.uses_steps
         most = pulse.tasks * pulse.ranks_per_worker if pulse is not None and can_grow else 0
         slots = self.hosts_now(alive)
         counts = {host: sum(deaths[one] for one in deaths if is_same_host(host, without_node(one))) for host in slots}
@@ -230,14 +231,14 @@ class Launch:
             return "--launcher srun" if self.uses_srun else "--no-ulfm"
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
 
-    def command(self, plan: Plan, *, is_again: bool = False, is_pinned: bool = False) -> Command:
+    def command(self, plan: Plan, *, is_again: bool = False, uses_steps: bool = False) -> Command:
         """Return the command that starts an attempt.
 
         Parameters
         ----------
         is_again
             Whether there was another attempt before.
-        is_pinned
+        uses_steps
             Whether the program is known to use `taskgraph.steps`. ULFM saves nothing then, and its ranks would wait
             for one that dies before it reaches the loop.
         """
@@ -262,12 +263,13 @@ class Launch:
         if self.is_on_this_machine:
             where = replace(where, slots={})
         options, environ = self._listed.others, {**self.environ, "TASKGRAPH_SUPERVISED": ""}
-        program = as_under_torchrun(self.program, where, self.environ) if self.torch else self.program
+        program = preloading(self.program, self.environ)
+        program = as_under_torchrun(program, where, self.environ) if self.torch else program
         if self.uses_srun:
             if allocation is None:
                 raise UsageError("--launcher srun works only in a Slurm job: start it by sbatch or salloc")
             line = srun_line(slurm.find_srun(self.environ), plan.ranks_of, self._threads, options, program)
             return Command(line, False, where.is_crowded)
-        ulfm = not (is_pinned or self.without_ulfm)
+        ulfm = not (uses_steps or self.without_ulfm)
         line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
         return Command(line, keeps_children(where, options, environ), where.is_crowded)

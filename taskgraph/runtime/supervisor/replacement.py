@@ -74,7 +74,7 @@ class Replacement:
         if self.successor is not None and not self.successor.attempt.is_ready:
             self._watch_start(self.successor, launch_s)
         elif self.plan is not None:
-            self.is_requested = requests.send(self._running.attempt, etcd_keys.ask_for(etcd_keys.Request.PAUSE))
+            self.is_requested = requests.send(self._running.attempt, etcd_keys.ask_for(etcd_keys.JobRequest.PAUSE))
 
     def cancel(self) -> None:
         """Give up the next attempt."""
@@ -101,7 +101,7 @@ class Replacement:
         self._say("; ".join(filter(None, [changes(running.plan, plan), starts])))
         job = running.attempt.latest_job()
         # With tg.steps, and before a second job, the program does real work until it reaches the place to wait.
-        if not pulse.is_pinned and job.job == 0 and _has_memory_for(running):
+        if not pulse.uses_steps and job.job == 0 and _has_memory_for(running):
             attempt = running.attempt.next()
             attempt.hold()
             self.successor = Running(attempt, plan, self._launch.command(plan, is_again=True), self._launch.environ)
@@ -116,7 +116,7 @@ class Replacement:
                 attempt.first_ranks,
                 pulse,
                 attempt.deaths_by_host(),
-                needs_all=pulse.is_pinned,
+                needs_all=pulse.uses_steps,
                 running=pulse.hosts,
             )
 

@@ -22,14 +22,14 @@ from taskgraph.protocol.stopping import wait_after
 from taskgraph.runtime.host import stacks
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
-from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start.inheritance import directories
+from taskgraph.runtime.supervisor.attempt import Attempt
 
 _OPERATION_S = 2.0
 
 
-def send(attempt: SupervisedAttempt, request: Write) -> bool:
+def send(attempt: Attempt, request: Write) -> bool:
     """Write to the etcd of the last job. Return False if that does not run yet, or is away."""
     with suppress(TaskgraphError, OSError), _connected(attempt) as coordinator:
         coordinator.write(request.entries, absent=request.absent)
@@ -37,7 +37,7 @@ def send(attempt: SupervisedAttempt, request: Write) -> bool:
     return False
 
 
-def ask_for_stacks(attempt: SupervisedAttempt, hosts: int) -> dict[Rank, str]:
+def ask_for_stacks(attempt: Attempt, hosts: int) -> dict[Rank, str]:
     """Return where the ranks are, as far as so many hosts answer within a few seconds."""
     with suppress(TaskgraphError, OSError), _connected(attempt) as coordinator:
         return stacks.ask_for_stacks(coordinator, hosts)
@@ -60,7 +60,7 @@ class StopRequest:
         """Reset, because a new attempt begins, which has not received the request."""
         self._sent = False
 
-    def pass_on(self, attempt: SupervisedAttempt, number: int) -> bool:
+    def pass_on(self, attempt: Attempt, number: int) -> bool:
         """Send the request to the job. If its etcd does not answer, the next call tries again.
 
         Return False if the job cannot stop early, or has not started far enough to receive it.
@@ -80,13 +80,13 @@ class StopRequest:
         return True
 
 
-def _host_here(attempt: SupervisedAttempt) -> tuple[HostDir, KeeperSpec] | None:
+def _host_here(attempt: Attempt) -> tuple[HostDir, KeeperSpec] | None:
     job = attempt.latest_job()
     return next((one for one in directories(shared_memory(), attempt.supervisor_id) if one[1].attempt == job), None)
 
 
 @contextmanager
-def _connected(attempt: SupervisedAttempt) -> Iterator[Coordinator]:
+def _connected(attempt: Attempt) -> Iterator[Coordinator]:
     found = _host_here(attempt)
     if found is None:
         raise CoordinatorError("the job has not started")

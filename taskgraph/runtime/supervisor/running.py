@@ -23,9 +23,9 @@ from taskgraph.protocol.strength import Plan
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.stale_runs import remove_left_by_launcher
-from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start import inheritance
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.launch import Command
 
 LEAVE_S = 5.0
@@ -41,7 +41,7 @@ class Running:
         When, in seconds since 1970.
     """
 
-    def __init__(self, attempt: SupervisedAttempt, plan: Plan, command: Command, environ: Mapping[str, str]) -> None:
+    def __init__(self, attempt: Attempt, plan: Plan, command: Command, environ: Mapping[str, str]) -> None:
         self.attempt, self.plan, self.command = attempt, plan, command
         self._files: set[LeftFile] = set()
         attempt.note_crowding(plan.crowding)
@@ -103,13 +103,13 @@ class Running:
         return status
 
 
-def _directories(attempt: SupervisedAttempt) -> Iterator[HostDir]:
+def _directories(attempt: Attempt) -> Iterator[HostDir]:
     for directory, spec in inheritance.directories(shared_memory(), attempt.supervisor_id):
         if spec.attempt == attempt:
             yield directory
 
 
-def _working(attempt: SupervisedAttempt) -> frozenset[TaskId]:
+def _working(attempt: Attempt) -> frozenset[TaskId]:
     """Return the tasks whose code the ranks of this machine ran when they ended."""
     found: set[TaskId] = set()
     for directory in _directories(attempt):

@@ -23,9 +23,9 @@ from taskgraph.protocol.strength import Plan, changes
 from taskgraph.record.commands import STOPPED_BY_USER
 from taskgraph.runtime.host.stale_runs import remove_stale_runs
 from taskgraph.runtime.host.start_cleanup import killed_ranks, wait_for_orphans
-from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start import inheritance
+from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.hang import HangWatch
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.replacement import Replacement
@@ -91,9 +91,9 @@ class Supervisor:
         self.was_stopped_by_user = False
         """Whether ``taskgraph stop`` has ended the job."""
 
-    def run(self, first: SupervisedAttempt | None = None) -> int:
+    def run(self, first: Attempt | None = None) -> int:
         """Run the job to its end, and return its status. `first` continues the run of another supervisor."""
-        attempt = first or SupervisedAttempt.begin()
+        attempt = first or Attempt.begin()
         with ExitStack() as undo:
             undo.callback(attempt.close)
             undo.callback(self._end_what_is_left, attempt)
@@ -132,7 +132,7 @@ class Supervisor:
 
     # ---- one attempt ----
 
-    def _try(self, attempt: SupervisedAttempt) -> Outcome:
+    def _try(self, attempt: Attempt) -> Outcome:
         self._stop_request.begin()
         if self._wish.end:  # a signal may have come between two attempts
             self._attempts.append(EndedAttempt(status=1, reached=False, interrupted=self._wish.end))
@@ -150,7 +150,7 @@ class Supervisor:
     def _has_lost_host(self, running: Running) -> bool:
         return self._orchestrator is not None and self._orchestrator.has_lost(running.plan.ranks_of)
 
-    def _start(self, attempt: SupervisedAttempt) -> Running:
+    def _start(self, attempt: Attempt) -> Running:
         replacement, self._replacement = self._replacement, None
         if replacement is not None and replacement.successor is not None:
             replacement.successor.attempt.release()
@@ -160,10 +160,10 @@ class Supervisor:
             self._say(
                 f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs, and are slower"
             )
-        command = self._launch.command(plan, is_again=attempt.number > 0, is_pinned=attempt.has_state)
+        command = self._launch.command(plan, is_again=attempt.number > 0, uses_steps=attempt.has_state)
         return Running(attempt, plan, command, self._launch.environ)
 
-    def _plan(self, attempt: SupervisedAttempt) -> Plan:
+    def _plan(self, attempt: Attempt) -> Plan:
         first, last = self._launch.first, self._running
         if attempt.number == 0:
             return first
@@ -209,7 +209,7 @@ class Supervisor:
                     killed_rank = bool(killed_ranks(shared_memory(), launcher.pid))  # not those that are killed now
                     return replace(running.outcome(running.end(), self._wish.end), hung=True, killed_rank=killed_rank)
 
-    def _keep_notes(self, attempt: SupervisedAttempt) -> None:
+    def _keep_notes(self, attempt: Attempt) -> None:
         """Remember what the ranks have written to the supervisor's directory, and put it back if that is removed."""
         if attempt.supervisor() is None:
             attempt.restore(self._notes)
@@ -238,13 +238,13 @@ class Supervisor:
         while self._retired:
             self._retired.pop().end(1.0)
 
-    def _wait_for_keepers(self, attempt: SupervisedAttempt) -> None:
+    def _wait_for_keepers(self, attempt: Attempt) -> None:
         """Wait until the keepers of this machine have cleaned up."""
         deadline = time.monotonic() + LEAVE_S
         while any(inheritance.directories(shared_memory(), attempt.supervisor_id)) and time.monotonic() < deadline:
             time.sleep(0.02)
 
-    def _end_what_is_left(self, attempt: SupervisedAttempt) -> None:
+    def _end_what_is_left(self, attempt: Attempt) -> None:
         if self._replacement is not None:
             self._replacement.cancel()
         if self._running is not None:
@@ -275,7 +275,7 @@ class Supervisor:
     def _wish(self) -> Wish:
         return Wish.of(tuple(self._signals))
 
-    def _act_on_signals(self, attempt: SupervisedAttempt) -> None:
+    def _act_on_signals(self, attempt: Attempt) -> None:
         """Act on the signals: let the job stop early if it can, otherwise end the launcher, once."""
         wish, was_refused = self._wish, self._stop_request.is_refused
         stopping = bool(wish.stop) and self._stop_request.pass_on(attempt, wish.stop)

@@ -8,7 +8,7 @@ from taskgraph.backends.coordinator import Coordinator
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Rank
 from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.etcd_keys import Request, StopRequested
+from taskgraph.protocol.etcd_keys import JobRequest, StopRequested
 from taskgraph.protocol.stacks import describe
 from taskgraph.record.commands import STOPPED_BY_USER, Answer, Verb
 from taskgraph.record.model import Record
@@ -26,7 +26,7 @@ def carry_out(verb: Verb, record: Record, coordinator: Coordinator, rank: Rank) 
             lines = [describe(stacks), f"no answer from {several('rank', silent)}" if silent else ""]
             return Answer(now, "\n".join(filter(None, lines)))
         stop = etcd_keys.request_stop(StopRequested(rank, STOPPED_BY_USER))
-        coordinator.write((stop if verb == "stop" else etcd_keys.ask_for(Request.SAVE)).entries)
+        coordinator.write((stop if verb == "stop" else etcd_keys.ask_for(JobRequest.SAVE)).entries)
     except CoordinatorError as error:
         return Answer(now, f"its etcd does not take the request: {error}", is_refused=True)
     return Answer(now)

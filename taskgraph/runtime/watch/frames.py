@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dis
 import os
-import re
 import sys
 import sysconfig
 import threading
@@ -21,15 +20,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 from taskgraph.program.garbage import without_collections
+from taskgraph.protocol.blocking_calls import BACKWARD, blocks
 
-_COLLECTIVES = "allreduce|allgather|alltoall|barrier|bcast|exscan|reduce_scatter|neighbor_all|sendrecv"
-_WAITS = re.compile(
-    rf"(?i:{_COLLECTIVES})\w*|[sS]?send|Send|[rR]ecv|(?i:i?m?probe|wait(all|any|some)?)|Test(all|any|some)?"
-    r"|(Gather|Scatter)v?|Reduce|Scan|Fence|monitored_barrier"
-)
-_WAITS_IF_OF_COMM = re.compile("reduce|gather|scatter|scan")
-"""NumPy, PyTorch and Matplotlib have functions of these names too."""
-_COMM = re.compile("comm|world|cart|mpi", re.IGNORECASE)
 _NAMES = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
 _NOT_OF_PROGRAM = (f"{Path(__file__).parents[2]}{os.sep}", sysconfig.get_path("stdlib"), "<frozen")
 
@@ -58,11 +50,7 @@ def awaited_call(frame: FrameType, native_id: int | None = None) -> str | None:
         The kernel's number of the thread.
     """
     *owners, name = _callee(frame) or ("",)
-    if name == "run_backward":  # DistributedDataParallel waits within it
-        is_waiting = _is_asleep(native_id) and not _uses_gpu()
-    else:
-        is_of_comm = _WAITS_IF_OF_COMM.fullmatch(name) and any(map(_COMM.search, owners))
-        is_waiting = bool(is_of_comm or _WAITS.fullmatch(name))
+    is_waiting = _is_asleep(native_id) and not _uses_gpu() if name == BACKWARD else blocks(name, owners)
     if not is_waiting:
         return None
     return (_callee(_of_program(frame) or frame) or (name,))[-1]

@@ -25,7 +25,7 @@ from taskgraph.ids import Epoch
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record.commands import WATCHED_S, Verb
 from taskgraph.record.format import decode, dumps, encode
 from taskgraph.record.journal import Journal
@@ -64,7 +64,7 @@ class Sources:
     directory: HostDir
     coordinator: Coordinator
     has_etcd: Callable[[], bool]
-    position: Callable[[], Position]
+    position: Callable[[], JobPosition]
     reached: Callable[[], tuple[Epoch, float] | None]
     ledger: Ledger
 
@@ -134,7 +134,7 @@ class Recorder:
         self._is_urgent = True
         self._news.set()
 
-    def end(self, ending: Ending | None, position: Position, since: float = 0.0) -> None:
+    def end(self, ending: Ending | None, position: JobPosition, since: float = 0.0) -> None:
         """Begin to write the last record.
 
         Parameters
@@ -232,7 +232,7 @@ class Recorder:
                 if (content := read()) is not None and (record := decode(content)).name == self._sources.config.name:
                     yield record
 
-    def _advance(self, position: Position, *, is_last: bool = False) -> None:
+    def _advance(self, position: JobPosition, *, is_last: bool = False) -> None:
         journal, sources, now = self._journal, self._sources, time.time()
         if self._adopted is not self._decision:
             self._adopted = self._decision
@@ -267,7 +267,7 @@ class Recorder:
             outlet.offer(content, is_urgent=is_urgent)
         return content
 
-    def _finish(self, ending: Ending | None, position: Position, since: float) -> None:
+    def _finish(self, ending: Ending | None, position: JobPosition, since: float) -> None:
         self._advance(position, is_last=True)
         self._take_in(self._gathering.gather_last(self._decision.ranks_of, since))
         if ending is not None:

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from taskgraph.ids import Generation, Host, Rank
-from taskgraph.protocol.pulse import Position
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record import bounds
 from taskgraph.record.activity import Watched
 from taskgraph.record.model import RECENT_S, Activity, Channel, Event, RankRecord, Times, Variable
@@ -65,7 +65,7 @@ class Sampler:
     """
 
     def __init__(
-        self, rank: Rank, host: Host, position: Callable[[], Position], tell: Callable[[Status], None]
+        self, rank: Rank, host: Host, position: Callable[[], JobPosition], tell: Callable[[Status], None]
     ) -> None:
         self._rank, self._host, self._position, self._tell = rank, host, position, tell
         self._main = threading.get_ident()

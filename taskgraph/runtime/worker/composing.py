@@ -19,7 +19,7 @@ from taskgraph.program.graph import check
 from taskgraph.program.processor import Compute
 from taskgraph.program.task_messenger import TaskMessenger
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.graph_check import Answer, GraphCheck, Question
+from taskgraph.protocol.graph_check import Composition, GraphCheck, Question
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.tree import tree_place
@@ -180,13 +180,13 @@ class Composing:
         if question is Question.GRAPH:
             primaries = self._replicas.primaries
             graphs = {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
-        answer = Answer(self._rank, self._runner.fingerprint, graphs)
+        answer = Composition(self._rank, self._runner.fingerprint, graphs)
         if self._check is None:
             self._send_up(Topic.COMPOSED, epoch, pickle.dumps(answer))
         else:
             self._answered(epoch, answer)
 
-    def _answered(self, epoch: Epoch, answer: Answer) -> None:
+    def _answered(self, epoch: Epoch, answer: Composition) -> None:
         assert self._check is not None
         if not self._check.answered(epoch, answer):
             return

@@ -400,7 +400,7 @@ class Worker:
     def _purge(self, action: do.Purge) -> None:
         self._snapshots.adopt(self._member.generation, action.history)
 
-    def _record(self, action: do.Record) -> None:
+    def _record(self, action: do.RecordCommit) -> None:
         trace.reached("commit.received")
         self._snapshots.record(action.commit_point)
         trace.reached("commit.recorded")
@@ -515,7 +515,7 @@ _EXECUTE: Mapping[type, Callable[[Worker, Any], RankActions | None]] = {
     do.TakeSnapshot: Worker._snapshot,
     do.Restore: Worker._restore,
     do.Purge: Worker._purge,
-    do.Record: Worker._record,
+    do.RecordCommit: Worker._record,
     do.Replicate: Worker._replicate,
     do.Store: Worker._store,
     do.CallCommitted: Worker._committed,

@@ -109,7 +109,7 @@ def crashes(monkeypatch):
 
 def test_an_error_saves_the_recent_copy_of_the_state(tmp_path, right, monkeypatch):
     monkeypatch.undo()
-    monkeypatch.setattr("taskgraph.runtime.checkpoints.single_process.OVERHEAD", 0)
+    monkeypatch.setattr("taskgraph.protocol.pacing.WORK_PER_COST", 0)
     with pytest.raises(Failed):
         job(tmp_path, 14).start()
     assert complete(tmp_path) == [14]

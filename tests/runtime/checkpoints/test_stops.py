@@ -17,7 +17,7 @@ import pytest
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER, processes
-from taskgraph.testing.spmd import Running
+from taskgraph.testing.spmd import RunningJob
 
 PROGRAM = Path(__file__).parents[2] / "programs" / "stoppable.py"
 TOTAL, AT = "total 132", 6
@@ -35,7 +35,7 @@ def started(launcher, *arguments, program=PROGRAM, **options):
     (home / "tmp").mkdir()
     environ = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex}
     environ |= {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
-    with Running([*LAUNCHERS[launcher], str(program), *map(str, arguments)], environ, home, None) as job:
+    with RunningJob([*LAUNCHERS[launcher], str(program), *map(str, arguments)], environ, home, None) as job:
         yield job
 
 

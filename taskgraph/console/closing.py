@@ -1,0 +1,43 @@
+"""The lines that follow from the record of a run: a long boundary, the cost of a relaunch, and where the time went."""
+
+from __future__ import annotations
+
+from taskgraph.record.model import Event, Record, Times
+from taskgraph.record.stragglers import find_stragglers
+from taskgraph.record.words import duration, percent, printable
+from taskgraph.spelling import size
+
+
+def shares(times: Times) -> str:
+    """Return ``81 % computing, 17 % waiting, 2 % saving``, and the share that is lost if there is any."""
+    parts = {"computing": times.computing_s, "waiting": times.waiting_s, "saving": times.saving_s}
+    parts |= {"lost to failures": times.lost_s} if times.lost_s else {}
+    return ", ".join(f"{percent(times.share(seconds))} {what}" for what, seconds in parts.items())
+
+
+def summary(record: Record) -> list[str]:
+    """Return the closing lines of a job: where its time went, and who has kept the others waiting."""
+    if not record.time.samples:
+        return []
+    stragglers = find_stragglers(record.ranks)
+    lines = [f"{duration(record.running_s)} in all: {shares(record.time)}", *([str(stragglers)] if stragglers else [])]
+    return [f"taskgraph: {line}" for line in lines]
+
+
+def long_boundary(event: Event, record: Record) -> str:
+    """Return the message for a boundary that has held the job up."""
+    line = f"taskgraph: saving the state at {record.position.unit} {event.step} took {duration(event.cost_s)}"
+    largest = ", ".join(f"{printable(one.name)} ({size(one.nbytes)})" for one in record.variables[:3])
+    advice = {
+        "tg.steps": "Name what the next step does not need in scratch=",
+        "tg.run": "Mark what the next step does not need by tg.scratch",
+        "graph": "protect_every= saves it less often",
+    }
+    return f"{line}; the largest variables are {largest}. {advice[record.kind]}" if largest else line
+
+
+def cost_of_relaunch(event: Event, record: Record) -> str:
+    """Return the message for a job that is back at its steps, after a failure that has ended all its ranks."""
+    reached = int(dict(event.details).get("reached", 0))
+    again = f", and the {record.position.unit}s up to about {reached} run again" if reached > event.step else ""
+    return f"taskgraph: this has cost a pause of {duration(event.cost_s)}{again}"

@@ -1,0 +1,1 @@
+"""All that only `taskgraph.run` needs. Nothing else in `taskgraph.loop` imports it."""

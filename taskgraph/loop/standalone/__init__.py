@@ -1,1 +1,0 @@
-"""`taskgraph.steps`: one line protects a program that has its own communicators."""

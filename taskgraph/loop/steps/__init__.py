@@ -1,0 +1,1 @@
+"""`taskgraph.steps`: one line that protects the loop of a program as it is."""

@@ -1,0 +1,233 @@
+"""`steps`, `resuming` and `on_commit`."""
+
+from __future__ import annotations
+
+import atexit
+import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
+import logging
+import operator
+import sys
+import threading
+import types
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, SupportsIndex, TypeVar, overload
+
+from taskgraph._native.aligned import align_arrays
+from taskgraph.backends.mpi_finalize import is_job_running
+from taskgraph.errors import UsageError
+from taskgraph.loop.cpython.flow import name_of_loop
+from taskgraph.loop.cpython.trials import require_loops
+from taskgraph.loop.state.adapter import begin_steps
+from taskgraph.loop.state.audit import listeners
+from taskgraph.loop.state.loop_frame import loop_frame
+from taskgraph.loop.state.origin import add_package_of
+from taskgraph.loop.state.zeros import Zeros
+from taskgraph.loop.steps.items import items_of
+from taskgraph.loop.steps.job import StepsJob, number_of_ranks, will_resume
+from taskgraph.loop.steps.loop import Loop
+from taskgraph.loop.steps.session import Session
+from taskgraph.loop.steps.variables import function_in
+from taskgraph.loop.steps.written_files import WrittenFiles
+from taskgraph.runtime.rank.exit import note_exit_status
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+
+class _Process:
+    """What this process has asked for. Its first loop starts the job."""
+
+    def __init__(self) -> None:
+        self.files = WrittenFiles()
+        self.session: Session | None = None
+        self.options: Mapping[str, Any] = {}
+        self.asked: tuple[tuple[str, str | None], bool] | None = None
+        self.calls: list[tuple[Callable[..., object], Sequence[Any], Mapping[str, Any]]] = []
+
+    def session_for(self, frame: types.FrameType, options: Mapping[str, Any]) -> Session:
+        """Return the session. Start it if this is the first loop."""
+        if self.session is None and is_job_running():
+            raise UsageError("tg.steps is used within tg.run or a Job: there the loop is `for step in comm.steps(n)`")
+        if threading.current_thread() is not threading.main_thread():
+            raise UsageError(f"tg.steps is used in the thread {threading.current_thread().name}: it needs the main one")
+        add_package_of(function_in(frame))
+        if self.session is None:
+            self._start(frame, options)
+        assert self.session is not None
+        for option, value in options.items():
+            if option not in self.options or self.options[option] != value:
+                raise UsageError(f"{option}={value!r}: the first loop over tg.steps starts the job: give options there")
+        if self.session.is_over:
+            raise UsageError("tg.steps is used after its job has ended: let the SystemExit of a loop end the program")
+        return self.session
+
+    def _start(self, frame: types.FrameType, options: Mapping[str, Any]) -> None:
+        job = StepsJob(options, number_of_ranks())
+        if self.asked is not None and self.asked[0] != (job.config.name, job.config.checkpoint):
+            raise UsageError(
+                f"tg.resuming() has looked for the job and the checkpoint {self.asked[0]}, and tg.steps has "
+                f"{(job.config.name, job.config.checkpoint)}: give both the same name= and checkpoint="
+            )
+        self.files.begin_loop()  # before the engine opens files of its own
+        if self.asked is None:
+            will_resume(job.config)
+            for file in [one for one in self.files.of_libraries if not one.is_log]:
+                log.warning(
+                    "%s stays open across steps, and taskgraph cannot restore it. After a failure the code before the "
+                    "loop runs again: open it with 'a' if tg.resuming() else 'w'",
+                    file.path,
+                )
+        if job.config.check is not None:
+            align_arrays(Zeros.ALL)
+        begin_steps()
+        note_exit_status()
+        session = Session(job, function_in(frame), self.files)
+        self.session, self.options = session, options
+        # `atexit` would be too late: by then Python starts no threads, and libraries may have finalized MPI.
+        threading._register_atexit(session.finish)  # type: ignore[attr-defined]
+        session.start()
+        while self.calls:
+            session.on_commit(*self.calls.pop(0))
+
+    def make_calls(self) -> None:
+        """Make the calls of a program that has ended without a loop."""
+        for function, arguments, keywords in self.calls:
+            function(*arguments, **keywords)
+
+
+_process = _Process()
+listeners.append(_process.files.hear)
+atexit.register(_process.make_calls)
+
+
+class Steps(Generic[T]):
+    """What `steps` returns. Only a ``for`` loop may iterate over it, directly or through tqdm."""
+
+    def __init__(
+        self,
+        source: Iterable[T] | None,
+        name: str,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+        options: Mapping[str, Any],
+    ) -> None:
+        self._source, self._name, self._keep, self._scratch, self._options = source, name, keep, scratch, options
+
+    def __len__(self) -> int:
+        return len(self._source)  # type: ignore[arg-type]
+
+    def __iter__(self) -> Iterator[T]:
+        frame = loop_frame(sys._getframe(1))
+        if frame is None:
+            raise UsageError(
+                "tg.steps must be what a for loop iterates over: anything in between, such as enumerate or zip, would "
+                "begin anew after a failure. Put it within: `for i, batch in tg.steps(enumerate(loader))`"
+            )
+        return self._run(frame)
+
+    def _run(self, frame: types.FrameType) -> Iterator[T]:
+        session = _process.session_for(frame, self._options)
+        yield from Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch).run()
+
+
+@overload
+def steps(
+    items: Iterable[T], /, *, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any
+) -> Steps[T]: ...
+@overload
+def steps(
+    *numbers: SupportsIndex, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any
+) -> Steps[int]: ...
+def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> Steps[Any]:
+    """Protect a loop of any MPI or PyTorch program: write ``for step in tg.steps(n)`` in place of ``range(n)``.
+
+    Between two steps the variables of the program are saved. After a failure ``taskgraph run`` starts all ranks again:
+    the code before the loop runs as it did, the variables get their saved values, and the loop goes on. All ranks must
+    make the same number of steps, and no message may be on its way from one step into the next.
+
+    Parameters
+    ----------
+    *what
+        The arguments of `range`; or any iterable, such as a `DataLoader`; or nothing, to count until ``break``.
+    keep
+        Save only these objects, the variables that are numbers or texts, and the generators of random numbers.
+    scratch
+        The names of variables that are not saved: they have the value that the code before the loop gives them.
+    **options
+        The options of `taskgraph.Job`, such as `checkpoint`, and its `name`, by default that of the script. The first
+        loop of a program takes them.
+
+    Raises
+    ------
+    UsageError
+        An argument is wrong, or the loop has an object that cannot be kept.
+    SystemExit
+        The job has ended: it was stopped with a checkpoint (status 75), or another rank has failed.
+
+    Examples
+    --------
+    >>> for step in tg.steps(1000, checkpoint="checkpoints"):  # doctest: +SKIP
+    ...     comm.Allreduce(local, total)
+    """
+    if not isinstance(keep, list | tuple | None):
+        raise UsageError(f"keep= is a {type(keep).__name__}, and not a list of objects: write keep=[u]")
+    names = [scratch] if isinstance(scratch, str) else list(scratch)
+    for one in names:
+        if not isinstance(one, str):
+            raise UsageError(f"scratch= has a {type(one).__name__}, and takes the names of variables: scratch=['pid']")
+    require_loops()
+    caller = sys._getframe(1)
+    return Steps(_source(what), name_of_loop(caller.f_code, caller.f_lasti), keep, names, options)
+
+
+def _source(what: Sequence[Any]) -> Iterable[Any] | None:
+    if not what or (len(what) == 1 and what[0] is None):
+        return None
+    try:
+        return range(*map(operator.index, what))
+    except TypeError:
+        if len(what) == 1 and (isinstance(what[0], Iterable) or hasattr(what[0], "__getitem__")):
+            return what[0]  # type: ignore[no-any-return]
+    raise UsageError(f"tg.steps({', '.join(map(repr, what))}): give the integers that range takes, or one iterable")
+
+
+def resuming(**options: Any) -> bool:
+    """Return whether the first loop over `steps` goes on from a saved state. Each rank may ask by itself.
+
+    Parameters
+    ----------
+    **options
+        The `name`, `checkpoint` and `resume` that `steps` gets, if it gets any.
+
+    Examples
+    --------
+    >>> results = h5py.File("results.h5", "a" if tg.resuming() else "w")  # doctest: +SKIP
+    """
+    if _process.session is not None:
+        return _process.session.has_resumed
+    config = StepsJob(options, number_of_ranks()).config
+    if _process.asked is None or _process.asked[0] != (config.name, config.checkpoint):
+        _process.asked = (config.name, config.checkpoint), will_resume(config)
+    return _process.asked[1]
+
+
+def on_commit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
+    """Call a function once the current step of a loop over `steps` can no longer be undone.
+
+    Use it for what a step must not do twice, such as to append to a file. The arguments are copied now. All calls are
+    made before the code behind an exhausted loop runs, and after ``break`` when the program ends.
+
+    Parameters
+    ----------
+    function
+        A function that can be pickled. It must not communicate with other ranks.
+    *args, **kwargs
+        Its arguments.
+    """
+    if _process.session is not None:
+        _process.session.on_commit(function, args, kwargs)
+    elif is_job_running():
+        raise UsageError("tg.on_commit is used within tg.run or a Job: there it is comm.on_commit or ctx.on_commit")
+    else:
+        _process.calls.append((function, args, kwargs))

@@ -1,0 +1,123 @@
+"""The job of a program with `taskgraph.steps`: its options, and its one task for each rank."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from taskgraph.backends.launcher import Launched, detect
+from taskgraph.backends.mpi import open_communicator
+from taskgraph.config import Config, from_environment
+from taskgraph.console import Reporter
+from taskgraph.errors import UsageError
+from taskgraph.job import Job
+from taskgraph.program.inputs import ARGUMENTS
+from taskgraph.protocol.ending import Ending
+from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.runtime.checkpoints.same_name import numbered
+from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.state.replicas import JobDefinition
+
+_FIXED = {
+    "num_tasks": "there is one task for each rank",
+    "tasks": "there is one task for each rank",
+    "epochs": "a loop has steps",
+    "protect_every": "a loop itself decides when its state is copied",
+    "placement": "each task stays on its rank",
+}
+
+
+class StepsJob(Job):
+    """A job with as many tasks as ranks.
+
+    Attributes
+    ----------
+    hooks
+        The fields of its `JobDefinition` that connect it with the program.
+    position
+        Returns how far the program is.
+    """
+
+    def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
+        options = dict(options)
+        for option in _FIXED.keys() & options.keys():
+            raise UsageError(f"{option}={options[option]!r} is no option of tg.steps: {_FIXED[option]}")
+        name = options.pop("name", None) or from_environment("name", os.environ) or _name_of_script()
+        super().__init__(name, ranks, **options)
+        config = self.config
+        inputs = (ARGUMENTS,) if config.checkpoint is not None and options.get("inputs") is None else config.inputs
+        backups = min(config.backups, ranks - 1)
+        self.config = replace(config, placement="steps", epochs=None, protect_every=1, inputs=inputs, backups=backups)
+        self.hooks: dict[str, Any] = {}
+        self.position: Any = None
+
+    def program(self) -> JobDefinition:
+        """Return the configured job."""
+        return replace(super().program(), returns_result=True, **self.hooks)
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return _Reporter(self.config, launched, self.position)
+
+
+class _Reporter(Reporter):
+    def failed(self, ending: Ending) -> None:
+        """Print why the job has ended, unless ``taskgraph run`` says so when it launches the job again."""
+        if not ending.lost or ending.rank is not None:
+            super().failed(replace(ending, task=None, epoch=None))  # the user knows ranks and steps
+        elif not from_environment("supervised", os.environ):
+            advice = "A program with tg.steps survives this if 'taskgraph run' starts it"
+            super().failed(replace(ending, message=f"{ending.message}. {advice}"))
+
+    def relaunched(self, number: int, decision: object) -> None:
+        """Print nothing: the loop says at which step it goes on."""
+
+
+def number_of_ranks() -> int:
+    """Return the number of processes of the launcher.
+
+    Raises
+    ------
+    UsageError
+        There are several processes, and each is an MPI world of its own.
+    """
+    launched = detect(os.environ)
+    ranks = 1 if launched is None else launched.size or open_communicator().size
+    if ranks == 1 and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
+        raise UsageError(
+            f"WORLD_SIZE={os.environ['WORLD_SIZE']}, but no MPI launcher has started these processes, so taskgraph "
+            f"cannot connect them: use 'taskgraph run --torch -n {os.environ['WORLD_SIZE']}' in place of torchrun"
+        )
+    return ranks
+
+
+def attempt_of(config: Config) -> SupervisedAttempt | None:
+    """Return the attempt of ``taskgraph run`` that this process belongs to."""
+    return None if config.supervised is None else SupervisedAttempt.decode(config.supervised)
+
+
+def will_resume(config: Config) -> bool:
+    """Return whether a job finds a state when it starts.
+
+    Raises
+    ------
+    UsageError
+        Its checkpoint has another number of ranks.
+    """
+    ranks = tasks_of_checkpoint(numbered(config))
+    if ranks not in (None, config.num_tasks):
+        raise UsageError(
+            f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now: a "
+            f"program with tg.steps needs as many as before. Start it with -n {ranks}, or afresh with resume='never'"
+        )
+    attempt = attempt_of(config)
+    return ranks is not None or (attempt is not None and attempt.has_state)
+
+
+def _name_of_script() -> str:
+    main = sys.modules["__main__"]
+    name = getattr(main.__spec__, "name", None) or os.path.basename(getattr(main, "__file__", "")).removesuffix(".py")
+    return re.sub(r"[^A-Za-z0-9_.-]+", "_", name.removesuffix(".__main__")).strip("_.-")[:64] or "program"

@@ -1,0 +1,312 @@
+"""One run of a loop over `taskgraph.steps`: its steps, its boundaries, and its way back after a failure.
+
+A restarted program passes the same loops as before. Each has a mark (`Session.marks`): a loop that had ended takes the
+state of its end, one around the saved step takes that of the start of its step, and the last one takes the saved state.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+import types
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from taskgraph import trace
+from taskgraph._native.steps import Count
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.loop.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
+from taskgraph.loop.resume.clocks import is_reading
+from taskgraph.loop.resume.edits import Merge, Start, text_of
+from taskgraph.loop.resume.marks import Mark
+from taskgraph.loop.state import random_state
+from taskgraph.loop.state.packed import Packed
+from taskgraph.loop.state.walk import Refused, Unkeepable
+from taskgraph.loop.steps.items import Items
+from taskgraph.loop.steps.session import Session
+from taskgraph.loop.steps.stride import Stride
+from taskgraph.loop.steps.variables import Variables
+from taskgraph.program.framework import LARGE_STATE
+from taskgraph.program.garbage import without_collections
+from taskgraph.protocol.departures import BY_EXCEPTION, function_id
+from taskgraph.record.activity import counts_as
+from taskgraph.runtime.checkpoints.check import Sample
+
+_AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
+_KEEP = "Or list all that has to be saved, in keep=[...]"
+
+
+class Loop:
+    """One run of a loop.
+
+    Parameters
+    ----------
+    frame, name
+        The frame that contains the loop, and which of its loops this is.
+    keep, scratch
+        As in `taskgraph.steps`.
+
+    Attributes
+    ----------
+    count
+        The current step, and the number of steps.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        frame: types.FrameType,
+        name: str,
+        items: Items,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+    ) -> None:
+        self._session, self._frame, self._name, self._items = session, frame, name, items
+        self._keep, self._scratch = keep, scratch
+        self._line, self._head = frame.f_lineno, frame.f_lasti
+        self._place = len(session.marks)
+        outer = session.loops[-1] if session.loops else None
+        assert outer is None or isinstance(outer, Loop)
+        self._outer: Loop | None = outer
+        self._has_inner = self._is_over = False
+        self._start = b""
+        self._stride = Stride(time.monotonic())
+        if outer is not None:  # its runs may be too short to measure their steps
+            self._stride = session.strides.setdefault((frame.f_code, self._head), self._stride)
+        self.count = Count(0, items.length)
+
+    def run(self) -> Iterator[Any]:
+        """Yield the items of the loop."""
+        session = self._session
+        if self._outer is not None:
+            self._outer._has_inner = True
+            if session.marks[self._outer._place] is None:  # no restart could find the way to one of these steps
+                yield from self._items.begin()
+                return
+        session.loops.append(self)
+        session.marks.append(None)
+        try:
+            items = self._begin()
+            if items is not None:
+                yield from self._steps(items)
+                self._end()
+        except GeneratorExit:
+            self._leave()
+            raise
+        finally:
+            del session.marks[self._place + 1 :]
+            session.last = session.loops[0].count
+            session.loops.remove(self)
+            session.files.is_listening = not session.loops
+
+    def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
+        count, stride, counter = self.count, self._stride, self._session.meetings.counter
+        marks, place = self._session.marks, self._place
+        while True:
+            first = count.step
+            for item in itertools.islice(items, stride.left):
+                counter[0] += 1
+                if trace.hook is not None:
+                    self._trace()
+                yield item
+                count.step += 1
+                if marks[place] is not None:  # that of the start of this step, and those of the loops within it
+                    marks[place:], self._session.refusal = [None], None
+            stride.left -= count.step - first
+            if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
+                stride.left = stride.left or 1
+                return
+            self._meet()
+            if self._has_inner and stride.steps == 1 and self._session.saved is None:
+                marks[place] = self._take().frozen()
+
+    def _trace(self) -> None:
+        trace.reached("state", self)
+        trace.reached("step", (self.count.step, self._session.steps_before + self._session.loops[0].count.step))
+        trace.reached("compute.begin", "step")
+
+    def _meet(self) -> None:
+        session, stride = self._session, self._stride
+        if session.saved is not None:  # this loop runs again, on the way to the saved step
+            stride.left = stride.steps
+            return
+        took_s, is_due = session.meet(f"in {self._name}", time.monotonic() - stride.began)
+        if is_due:
+            self._measure()
+            session.take_boundary(self._take)
+        if session.job.config.check is None:
+            stride.next(took_s, time.monotonic(), session.loss_limit.period_s)
+        else:
+            stride.left = 1
+
+    @counts_as("saving")
+    def _measure(self) -> None:
+        if self._session.job.config.watch:
+            self._session.watched.sizes.update(self._state.sizes)
+
+    # ---- the begin ----
+
+    def _begin(self) -> Iterator[Any] | None:
+        """Return the items that are still to come. None: the loop had ended."""
+        session, saved = self._session, self._session.saved
+        if session.refusal is not None:
+            raise session.refusal
+        if self._outer is None:
+            session.files.begin_loop()
+        with self._refusals(), without_collections():
+            self._state = Variables(self._frame, self._keep, self._scratch)
+            nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
+            if saved is None and not self._place:
+                session.claim(nbytes + self._state.growth().certain)
+            self._start = Start.of((), self._state).encode()
+        steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
+        is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
+        if saved is not None and self._place > len(saved.marks):
+            raise UsageError(f"the program comes to more loops than the first time, such as {self._name}; {_AFRESH}")
+        items: Iterator[Any] | None
+        if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place]) is not None:
+            items = self._resume(mark)
+            has_inner = mark.has_inner or self._place < len(saved.marks)
+            if self._place == len(saved.marks):
+                session.arrive()
+            if items is not None and (has_inner or not is_large or not mark.state.pickled):
+                session.marks[self._place] = self._take().frozen() if mark.state.pickled else self._as_made()
+        else:
+            items = self._items.begin()
+            if saved is not None:  # it had no mark, so it runs again as a whole, with the loops within it
+                return items
+            take = self._as_made if is_large else self._take
+            if not self._place:
+                self._measure()
+                session.take_boundary(take)
+            session.marks[self._place] = take().frozen()  # the first step may contain a loop
+        self._stride.began = time.monotonic()
+        return items
+
+    def _resume(self, mark: Mark) -> Iterator[Any] | None:
+        """Restore the state of a mark, and return the items from its step on."""
+        if mark.loop != self._name:
+            raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
+        self._items.align(mark.items)
+        now = self.count.steps = self._items.length
+        if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
+            at = "over" if mark.step is None else f"at step {mark.step}"
+            raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
+        items = None if mark.step is None else self._items.resume(mark.step, mark.items)
+        if mark.state.pickled:
+            with self._refusals():
+                self._restore(mark)
+        random_state.restore(mark.random)
+        self.count.step = (now or 0) if mark.step is None else mark.step
+        if items is None:
+            self._session.marks[self._place] = self._take(is_over=True).frozen()
+        return items
+
+    def _restore(self, mark: Mark) -> None:
+        session, edit = self._session, self._session.edit
+        began, fresh = Start.decode(mark.start).values or {}, Start.decode(self._start).values or {}
+        steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)
+        if edit is not None and edit.is_edited and (merge := Merge(self._state, began, steps)):
+            if edit.inputs:
+                merge.refuse_other_case(edit.inputs)
+            changes = merge.restore(mark.state, may_rename=edit.is_forced)
+            if changes and session.meetings.rank in edit.listing:
+                session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
+            return
+        self._state.restore(mark.state, needs_all=False)
+        self._start = mark.start  # the saved values count, also as those with which the loop began
+        if self._outer is None and (stale := self._stale(began, fresh)):
+            session.stale += [one for one in stale if one not in session.stale]
+
+    def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
+        """Describe the numbers and texts that the loop has not changed, and that are different in this run."""
+        differing = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
+        entries = self._state.entries() if differing else {}
+        return [
+            f"{path} is {began[path][2] or 'as it was'}, not {fresh[path][2] or 'new'}"
+            for path in differing
+            if path in entries and entries[path].digest == began[path][0] and not is_reading(entries[path].slot.value)
+        ]
+
+    # ---- the end ----
+
+    def _end(self) -> None:
+        """Go on after the last step."""
+        session, can_go_on, saved = self._session, self._items.can_go_on, None
+        self._is_over = True
+        trace.reached("state", self)
+        if session.saved is None:
+            needs_boundary = self._outer is None or session.has_calls
+            if session.meet(f"at the end of {self._name}", 0.0, needs_boundary=needs_boundary)[1]:
+                saved = session.take_boundary(lambda: self._take(is_over=not can_go_on), is_end=True)
+        self._note_end(saved, can_go_on=can_go_on)
+
+    def _leave(self) -> None:
+        """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
+        self._session.marks[self._place] = None
+        code, offset = self._frame.f_code, self._frame.f_lasti
+        last = last_exit(code, self._head) if is_left_on_purpose(code, offset) else BY_EXCEPTION
+        self._session.meetings.leave(function_id(code.co_filename, code.co_name), self._frame.f_lineno or 0, last)
+        is_break = is_left_as_at_its_end(code, self._head, offset)
+        if is_break and not self._session.is_over:
+            self.count.step += 1
+            self._note_end(None, can_go_on=False)
+
+    def _note_end(self, saved: Mark | None, *, can_go_on: bool) -> None:
+        """Keep the last state for the way to later loops. `saved` is that state, if a boundary has just taken it."""
+        session = self._session
+        try:
+            mark = self._take(is_over=True) if saved is None else self._mark(saved.state, is_over=True)
+            mark = mark.frozen() if self._outer else session.frozen_at_end(mark, is_saved=saved is not None)
+            session.marks[self._place] = mark
+        except UsageError as error:  # it matters only if there is another loop
+            mark, session.refusal = None, error
+        if self._outer is None:
+            session.note_end(mark._replace(step=self.count.step) if mark is not None and can_go_on else None)
+            session.steps_before += self.count.step
+
+    @counts_as("saving")
+    def _take(self, *, is_over: bool = False) -> Mark:
+        """Return the mark of this loop as it is now. Its arrays are those of the program."""
+        with self._refusals():
+            state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
+        return self._mark(state, is_over=is_over)
+
+    def _as_made(self) -> Mark:
+        """Return the mark of a loop that has made no step. Its state is whatever the code before it makes."""
+        return self._mark(Packed())
+
+    def _mark(self, state: Packed, *, is_over: bool = False) -> Mark:
+        step, place = None if is_over else self.count.step, self._items.place() if self._start else b""
+        random = random_state.take()
+        return Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
+
+    @contextmanager
+    def _refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except Unkeepable as error:
+            more = f". {_KEEP}" if isinstance(error, Refused) and self._keep is None else ""
+            raise UsageError(f"the loop over tg.steps in line {self._line}: {error}{more}") from None
+
+    # ---- for `taskgraph check` ----
+
+    def place(self) -> tuple[TaskId, str]:
+        """Return the task, and the step that comes next."""
+        session = self._session
+        where = ", ".join(f"step {loop.count.step}" for loop in session.loops)
+        where += f" (line {self._line}, after {session.steps_before} outer steps)" * (self._place > 0)
+        return session.meetings.rank, f"{where}, the end" if self._is_over else where
+
+    def samples(self) -> Mapping[str, Sample]:
+        """Return each value that the loop saves, by path."""
+        return {
+            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
+            for path, one in self._state.entries().items()
+        }
+
+    def copy(self) -> int:
+        """Copy the state, and return its size in bytes."""
+        return self._take().frozen().state.nbytes

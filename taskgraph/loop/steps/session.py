@@ -1,0 +1,368 @@
+"""The protection of this process, from its first loop over `taskgraph.steps` to its exit."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import sys
+import time
+import traceback
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NoReturn, Protocol
+
+from taskgraph._native.steps import Count
+from taskgraph.console import JobPosition
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.loop.resume.marks import Mark
+from taskgraph.loop.resume.provenance import Edit, Provenance
+from taskgraph.loop.resume.task_state import TaskState, from_snapshot, to_snapshot
+from taskgraph.loop.state import large_state
+from taskgraph.loop.state.packed import Large, Places
+from taskgraph.loop.steps.engine import Backup, Engine, JobOver
+from taskgraph.loop.steps.failure import ProgramFailed, fail
+from taskgraph.loop.steps.job import StepsJob, attempt_of
+from taskgraph.loop.steps.meetings import Meetings
+from taskgraph.loop.steps.stride import Stride
+from taskgraph.loop.steps.watched import WatchedProgram
+from taskgraph.loop.steps.written_files import WrittenFiles
+from taskgraph.program.framework import LARGE_STATE, Stored
+from taskgraph.protocol.pacing import LossLimit, Pace
+from taskgraph.record.activity import counts_as
+from taskgraph.runtime.rank.exit import status_of_program
+
+MOST_POSITIONS = 1000
+
+log = logging.getLogger(__name__)
+
+
+class RunningLoop(Protocol):
+    """A loop that runs."""
+
+    count: Count
+
+
+class Session:
+    """The job of this process, and the way from the start of the program to its current step.
+
+    Attributes
+    ----------
+    job, files, meetings
+        The job, the files that the program writes, and its meetings with other ranks.
+    loops
+        The loops that run, the outermost one first.
+    marks
+        A mark for each loop on the way. None: after a failure this loop runs again from its start.
+    saved
+        The state to resume from, until the program has reached its step. Then None.
+    has_resumed
+        Whether there was such a state.
+    edit
+        How this run differs from the one that wrote this state to a checkpoint. None: it comes from no checkpoint.
+    strides
+        For each loop within others: the number of its steps between two meetings, and how many of them are left.
+    steps_before
+        The number of steps that the outermost loops have done.
+    last
+        How far the last outermost loop has come.
+    refusal
+        Why the state at the end of the last loop cannot be kept. A further loop needs it.
+    stale
+        The values that the code before a loop has made differently than the first time.
+    watched
+        What the sampler knows of the program.
+    """
+
+    def __init__(self, job: StepsJob, function: types.FunctionType, files: WrittenFiles) -> None:
+        self.job, self.files = job, files
+        self.loops: list[RunningLoop] = []
+        self.marks: list[Mark | None] = []
+        self.saved: TaskState | None = None
+        self.has_resumed = False
+        self.edit: Edit | None = None
+        self.strides: dict[object, Stride] = {}
+        self.steps_before = 0
+        self.refusal: UsageError | None = None
+        self.stale: list[str] = []
+        self.watched = WatchedProgram()
+        self._engine = _Watched(job.start, self._save, self._load)
+        self._engine.session = self
+        self.meetings = Meetings(self._engine)
+        self._provenance = None if job.config.checkpoint is None else Provenance(function, (), job.config)
+        self._origin: dict[str, Any] = {}
+        self._state = TaskState((None, None, None))
+        self._at_end: TaskState | None = None
+        self._places = Places()
+        self._positions: dict[Epoch, str] = {}
+        self.last = Count()
+        self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
+        self._has_calls = False
+        self._pace = Pace(first=1, recent=3)
+        self._boundary_at = 0.0
+        self._is_urgent = True
+        self.loss_limit = LossLimit(None, has_backups=False)
+        self._warned_of: set[str] = set()
+        job.set_task_builder(lambda task: self._engine if task == self.meetings.rank else Backup())
+        job.position = self._position
+        resumes = None if self._provenance is None else self._provenance.compare
+        job.hooks = {"joined": self.meetings.join, "resumes": resumes, "locate": self._locate, "watched": self.watched}
+
+    # ---- for the loops ----
+
+    def start(self) -> None:
+        """Start the job, and find the state to resume from."""
+        if self._provenance is not None:
+            self._origin = self._provenance.describe(()) | {"in_flight_at_start": 0}
+        with self._in_engine():
+            self._engine.next_epoch()
+        config = self.job.config
+        self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
+
+    def claim(self, nbytes: int) -> None:
+        """End the job unless this host has room for the snapshots of a state of this size."""
+        hosts = len(set(self._engine.ctx.messenger.hosts))
+        with self._in_engine():
+            self._engine.call(partial(large_state.claim, self._engine.memory, nbytes, self.job.config, hosts))
+
+    def frozen_at_end(self, mark: Mark, *, is_saved: bool) -> Mark:
+        """Return a copy of the mark of an outermost loop that has ended."""
+        return mark._replace(state=large_state.frozen_at_end(mark.state, self._engine.memory, is_saved=is_saved))
+
+    def meet_at_start(self, place: str, nbytes: int) -> float:
+        """Wait for all ranks at the start of a loop. Return the size of the largest of their states."""
+        with self._in_engine():
+            (largest,) = self.meetings.meet(place, nbytes)
+        return largest
+
+    def meet(self, place: str, took_s: float, *, needs_boundary: bool = False) -> tuple[float, bool]:
+        """Wait for all ranks. Return the longest of their times, and whether they take a boundary now."""
+        pays = self.job.config.check is None and time.monotonic() - self._boundary_at >= self._due_s
+        pays = pays and not self._engine.memory.is_coming
+        is_needed = needs_boundary or self._engine.ctx.messenger.needs_boundary()
+        with self._in_engine():
+            took_s, is_needed_anywhere, is_early = self.meetings.meet(place, took_s, is_needed, not pays)
+        self._is_urgent = bool(is_needed_anywhere) or took_s >= large_state.LONG_STEP_S
+        return took_s, bool(is_needed_anywhere or not is_early)
+
+    @property
+    def _due_s(self) -> float:
+        return min(self._pace.due_s, self.loss_limit.due_s)
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call of this rank may still wait for its commit."""
+        return self._has_calls
+
+    @counts_as("saving")
+    def take_boundary(self, take: Callable[[], Mark], *, is_end: bool = False) -> Mark | None:
+        """Save the program, unless a rank cannot. All ranks call this.
+
+        Parameters
+        ----------
+        take
+            Returns the mark of the current loop, or raises UsageError.
+        is_end
+            Whether the loop has ended. Then all calls that wait for a commit are made.
+
+        Returns
+        -------
+        Mark or None
+            What was saved, if no call has been made since.
+        """
+        began, state, saved = time.monotonic(), None, None
+        self.files.flush_libraries()
+        try:
+            state = self._state_at(take())
+        except UsageError as error:
+            self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
+        with self._in_engine():
+            is_ready = state is None or self._is_ready(state)
+            is_put_off = not (is_ready or self._is_urgent or is_end)
+            has_failed, has_calls, is_put_off_anywhere = self.meetings.meet(
+                "at a boundary", state is None, self._has_calls, is_put_off
+            )
+            if is_put_off_anywhere:  # until the next meeting, while the memory comes
+                return None
+            if state is not None and not has_failed:
+                self._state = state
+                self._next_epoch()
+                if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
+                    self._next_epoch()
+                self._has_calls = self._has_calls and not is_end
+                self._state, saved = state.emptied(), None if has_calls else state.next_step
+        self._note_cost(time.monotonic() - began, is_warm=is_ready and state is not None and state.nbytes > LARGE_STATE)
+        return saved
+
+    def _is_ready(self, state: TaskState) -> bool:
+        return self._engine.call(lambda: large_state.is_ready(self._engine.memory, state.nbytes))
+
+    def _note_cost(self, cost_s: float, *, is_warm: bool) -> None:
+        now = time.monotonic()
+        news = self._boundary_at and self.loss_limit.note(self._due_s, now - self._boundary_at, cost_s)
+        if news and self.meetings.rank == 0:
+            print(f"taskgraph: {news}", file=sys.stderr, flush=True)
+        self._boundary_at = now
+        self._pace.note(cost_s, is_warm=is_warm, has_hosts=self._has_hosts)
+        self.watched.last_boundary = self.watched.last_boundary[0] + 1, cost_s
+
+    def _next_epoch(self) -> None:
+        self._positions[self._engine.epoch + 1] = _where(self._count)
+        if len(self._positions) > MOST_POSITIONS:
+            del self._positions[next(iter(self._positions))]
+        self._engine.next_epoch()
+        self.meetings.meet("behind a boundary")  # at a stop no rank may enter a step, and wait there for the others
+        if self._engine.epoch == 1 and (attempt := attempt_of(self.job.config)) is not None:
+            attempt.saved()
+
+    def _state_at(self, mark: Mark) -> TaskState:
+        return TaskState(
+            first_random=(None, None, None),
+            marks=tuple(self.marks[:-1]),  # type: ignore[arg-type]
+            next_step=mark,
+            position=(self._count.step, self._count.steps, self._count.label),
+            earlier_steps=self.steps_before,
+            time=time.time_ns(),
+            origin=self._origin | ({} if self._provenance is None else {"written": self._provenance.written()}),
+            files=self.files.take(),
+        )
+
+    def note_end(self, mark: Mark | None) -> None:
+        """Keep the state at the end of an outermost loop. With a mark, a later run may give the loop more steps."""
+        self._at_end = None
+        if mark is not None and self._provenance is not None:
+            self._at_end = self._state_at(mark)._replace(origin={**self._origin, "in_flight_at_end": 0})
+
+    def arrive(self) -> None:
+        """Note that the program has reached the step of the saved state."""
+        assert self.saved is not None
+        self.files.restore(self.saved.files, only_changed=self.edit is not None and self.edit.is_edited)
+        self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
+        self.watched.is_on_its_way_back = False
+        if self.meetings.rank == 0:
+            where = ", ".join(_where(loop.count) for loop in self.loops)
+            print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
+        self._warn_of_stale()
+
+    def _warn_of_stale(self) -> None:
+        """Let the first rank that has stale values name them. A timer is stale on each of a thousand ranks."""
+        rank = self.meetings.rank
+        with self._in_engine():
+            (first,) = self.meetings.meet("at the saved step", -rank if self.stale else -math.inf)
+        if rank == -first:
+            log.warning(
+                "on rank %d the code before the loop gives other values than the first time, and the saved ones "
+                "count: %s. To take a new value, list its name in scratch",
+                rank,
+                "; ".join(self.stale[:10]),
+            )
+
+    def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
+        """Call a function when the current step can no longer be undone, unless an earlier run has asked for that."""
+        if self._engine.is_over:
+            function(*arguments, **keywords)
+        elif self.saved is None:
+            self._engine.ctx.on_commit(function, *arguments, **keywords)
+            self._has_calls = True
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """Log a warning, unless there was one on this subject."""
+        if subject not in self._warned_of:
+            self._warned_of.add(subject)
+            log.warning("%s", text)
+
+    @contextmanager
+    def _in_engine(self) -> Iterator[None]:
+        """End the program if the job ends within this context."""
+        try:
+            yield
+        except JobOver as over:
+            if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
+                self.files.restore(self.saved.files, only_changed=False)
+            raise SystemExit(over.status) from None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the job has ended."""
+        return self._engine.is_over
+
+    @property
+    def _has_hosts(self) -> bool:
+        return self._engine.has_hosts
+
+    # ---- the exit ----
+
+    def finish(self) -> None:
+        """End the job, since the program has ended."""
+        if self.is_over or self._engine.epoch < 0 or os.getpid() != self._pid:
+            return
+        with suppress(JobOver, ProgramFailed, SystemExit):
+            if status := status_of_program():
+                self._engine.call(partial(fail, self._engine, self.job.config, status))
+            if self.saved is not None:
+                self._engine.call(partial(_raise, UsageError(_ENDED_EARLY)))
+            files = self.files.take()
+            self.meetings.meet("at the end of the program")
+            self._state = self._state._replace(
+                has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
+            )
+            self._engine.call(self._engine.ctx.shutdown)
+            self._engine.next_epoch()
+
+    # ---- for the engine ----
+
+    def _save(self) -> list[Large]:
+        return to_snapshot(self._state, self._places)
+
+    def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
+        state = from_snapshot(parts)
+        self.edit = state.edit
+        if from_file and self._provenance is not None:
+            self.edit = self._provenance.edit_of(self.meetings.rank, state.time)
+            state = state.at_end if self.edit.is_extended and state.at_end is not None else state
+        self._state = state._replace(edit=self.edit)
+        self.saved = state if state.next_step is not None or state.has_returned else None
+        self.has_resumed = self.watched.is_on_its_way_back = self.saved is not None
+
+    @property
+    def _count(self) -> Count:
+        return self.loops[0].count if self.loops else self.last
+
+    def _position(self) -> JobPosition:
+        at, is_in_loop = self._count, bool(self.loops) and self.saved is None
+        earlier = self.steps_before - (0 if self.loops else at.step)
+        return JobPosition("step", at.step, at.steps or None, at.label, earlier, self.meetings.counter[0], is_in_loop)
+
+    def _locate(self, boundary: Epoch) -> str | None:
+        return self._positions.get(boundary, "the last saved step") if boundary else None
+
+
+class _Watched(Engine):
+    """Tells the stall watch what the program does (`task_messenger.RunsLoops`)."""
+
+    session: Session
+
+    def steps_of_rank(self) -> int:
+        return self.session.meetings.counter[0]
+
+    def describe_rank(self, running: TaskId | None) -> str:
+        frame = self._program.gr_frame or sys._current_frames()[self._thread]
+        doing = "waits for the other ranks" if self._program.gr_frame else "computes"
+        return f"task {self.session.meetings.rank} {doing}\n{''.join(traceback.format_stack(frame))}".rstrip()
+
+
+def _where(count: Count) -> str:
+    return str(count) or "the end of its loop"
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
+
+
+_ENDED_EARLY = (
+    "the program has ended before it reached the loop in which it was: the code before a loop runs again after a "
+    "failure, and must do the same, although files that the loop has written exist now"
+)

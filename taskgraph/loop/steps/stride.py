@@ -1,0 +1,38 @@
+"""Decide before which steps the ranks meet. All ranks compute the same.
+
+The program's messages are invisible, so nobody can ask who waits for whom. Instead the ranks agree at each meeting on
+the step before which they meet again.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+MEETING_S = 0.5
+"""The time between two meetings where steps are short. A signal waits so long."""
+GROWTH = 4
+"""The number of steps between two meetings grows at most by this factor: the first steps may be the fastest."""
+
+
+@dataclass(slots=True)
+class Stride:
+    """The steps of a loop between two meetings.
+
+    Attributes
+    ----------
+    steps, left
+        Their number, and how many of them are still to come.
+    began
+        When the first of them began, by `time.monotonic`.
+    """
+
+    began: float
+    steps: int = 1
+    left: int = 1
+
+    def next(self, took_s: float, now: float, period_s: float = math.inf) -> None:
+        """Begin the next stride, given how long this one has taken on the slowest rank, and how often to save."""
+        aim_s = min(MEETING_S, period_s / 4)
+        self.steps = max(1, min(GROWTH * self.steps, int(self.steps * aim_s / max(took_s, 1e-9))))
+        self.left, self.began = self.steps, now

@@ -1,0 +1,236 @@
+"""The state of a loop over `taskgraph.steps`: the variables of all functions around it, and those of modules.
+
+A process has one task, so nothing is shared, and a variable of a module is saved like any other.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import types
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from taskgraph.errors import UsageError
+from taskgraph.loop.cpython.flow import code_within, live_after
+from taskgraph.loop.state import holdings
+from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.state.attributes import ATOMS, attributes_of, is_found_by_name
+from taskgraph.loop.state.by_name import named_in_texts
+from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_ours
+from taskgraph.loop.state.globals import Globals
+from taskgraph.loop.state.origin import is_of_program
+from taskgraph.loop.state.outside import Outside
+from taskgraph.loop.state.snapshot import LoopState, SavedState
+
+_PLAIN = (
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    type(None),
+    np.generic,
+    np.random.Generator,
+    np.random.RandomState,
+    random.Random,
+)
+"""Variables of these types are saved although ``keep=`` does not name them."""
+
+
+class Variables(LoopState):
+    """The variables that the program reads later, and all objects that they lead to.
+
+    Parameters
+    ----------
+    frame
+        The frame that contains the loop.
+    keep
+        The only objects to save, apart from numbers, texts and generators of random numbers. None: all.
+    scratch
+        The names of variables to leave out.
+
+    Raises
+    ------
+    UsageError
+        No variable leads to an object of `keep`, or none has a name of `scratch`.
+    Unkeepable
+        An object can neither be restored in place nor pickled.
+    """
+
+    def __init__(self, frame: types.FrameType, keep: Sequence[object] | None, scratch: Collection[str]) -> None:
+        self._frames = _frames_of(frame)
+        self._scratch = frozenset(scratch)
+        self._kept: list[Slot] | None = None
+        self._used = self._used_by_functions()
+        self._look_for_scratch()
+        if keep is not None:
+            self._kept = self._slots_of(keep)
+        super().__init__(self._frames)
+        # The code before the loop may draw numbers without a seed, so only what cannot be restored is left to it.
+        self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
+
+    # ---- which variables there are ----
+
+    def _used_by_functions(self) -> list[Slot]:
+        """Return the variables of modules and classes that functions may use, without their values."""
+        used = Globals(str(self._frames[0].f_globals.get("__name__")))
+        for frame in self._frames:
+            for code in code_within(frame.f_code) if _is_module(frame) else [frame.f_code]:
+                used.add_code(code, frame.f_globals)
+        values = [one.value for one in self._of_frames()]
+        for _ in range(2):  # objects lead to methods, and these to further variables
+            shared = used.values()
+            roots = [Slot(str(at), one) for at, one in enumerate([*values, *shared.values()])]
+            used.add_functions(one.slot.value for one in entries_of(roots, {}, digests=False).values())
+            if used.values().keys() == shared.keys():
+                break
+        for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
+            used.add_module(module)
+        self.outside = Outside(unlocks_arrays=used.unlocks_arrays)
+        slots = []
+        for path, (names, name) in used.shared.items():
+            if isinstance(names, dict) and name:
+                slots.append(Slot(self._path(names, name), None, names, name))
+            elif name and (cls := used.classes.get(path.removesuffix(f".{name}"))) is not None:
+                slots.append(Slot(path, None, cls, name))
+            elif not name and names[name] and not isinstance(names[name], tuple):  # a cell, or a function's attributes
+                slots.append(Slot(path, names[name]))
+        modules = {id(names): names for names in used.functions.values()}.values()
+        return slots + [Slot(self._path(one, name), None, one, name) for one in modules for name in used.assigned()]
+
+    def _path(self, names: Mapping[str, Any], name: str) -> str:
+        """Return the path of a variable of a module."""
+        if names is not self._frames[0].f_globals:
+            return f"global {names.get('__name__')}.{name}"
+        return name if _is_module(self._frames[0]) else f"global {name}"
+
+    def _of_frames(self) -> Iterator[Slot]:
+        for of, frame in self._named_frames():
+            values, alive = frame.f_locals, live_after(frame.f_code, frame.f_lasti)
+            for name in sorted((alive | named_in_texts(frame, alive)).intersection(values)):
+                if _is_module(frame):
+                    yield Slot(self._path(values, name), values[name], frame.f_globals, name)
+                else:
+                    yield Slot(name + of, values[name], frame, name)
+
+    def _slots(self) -> dict[str, Slot]:
+        """Return the variables of the state as they are now, by path."""
+        found = {one.path: one for one in (*self._of_frames(), *_read(self._used))}
+        found = {path: found[path] for path in sorted(found, key=lambda path: (" " in path, path))}
+        found = {path: one for path, one in found.items() if one.key not in self._scratch and _is_state(one)}
+        if self._kept is None:
+            return found
+        plain = {path: one for path, one in found.items() if issubclass(type(one.value), _PLAIN)}
+        return plain | {one.path: one for one in _read(self._kept)}
+
+    def _variables(self) -> dict[str, object]:
+        hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
+        return {path: one.value for path, one in self._slots().items()} | hidden | holdings.variables()
+
+    def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
+        own = {path: one for path, one in variables.items() if path not in libraries.globals}
+        return super()._fingerprint(own, hashed)
+
+    def _look_for_scratch(self) -> None:
+        known = {name for frame in self._frames for name in (*frame.f_code.co_varnames, *frame.f_locals)}
+        known |= {name for frame in self._frames for name in (*frame.f_code.co_names, *frame.f_globals)}
+        for name in sorted(self._scratch - known - {one.key for one in self._used}):
+            raise UsageError(f"scratch=[{name!r}]: the program has no variable of this name")
+
+    def _slots_of(self, keep: Sequence[object]) -> list[Slot]:
+        """Return all variables, attributes and items that refer to some objects. A list stands for its items."""
+        entries, slots = entries_of(self._slots().values(), {}, digests=False), {}
+        for at, value in enumerate(keep):
+            found = [one.slot for one in entries.values() if one.slot.value is value]
+            if issubclass(type(value), ATOMS):  # equal numbers may be one object; of variables they are saved anyway
+                found = [one for one in found if one.holder is not None]
+            elif not found:
+                raise UsageError(
+                    f"keep[{at}] is a {type(value).__name__} that no variable leads to, or none that is read later: "
+                    "give it a name, or keep the object that has it. Of an array keep the whole, not a slice"
+                )
+            for slot in found:
+                while slot.holder is None and slot.parent:
+                    slot = entries[slot.parent].slot
+                slots[slot.path] = slot
+        return list(slots.values())
+
+    # ---- what `LoopState` does for the variables of functions only ----
+
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path."""
+        return entries_of(self._slots().values(), self._all_paths())
+
+    def assign(self, slot: Slot, value: object) -> None:
+        """Let a variable, an attribute or an item refer to a value."""
+        if isinstance(slot.holder, type):
+            if vars(slot.holder).get(slot.key) is not value:
+                setattr(slot.holder, slot.key, value)
+        else:
+            super().assign(slot, value)
+
+    def apply(self, saved: SavedState) -> None:
+        """Fill the objects in place, and assign the variables. What the program does not have is left out."""
+        variables = {path: one for path, one in saved.variables.items() if path not in self._scratch}
+        super().apply(saved._replace(variables=variables))
+        modules = [frame for frame in self._frames if _is_module(frame)]
+        slots = [
+            Slot(self._path(one.f_globals, name), None, one.f_globals, name)
+            for one in modules
+            for name in one.f_code.co_names
+        ]
+        for slot in (*slots, *self._used):
+            if slot.path in variables and slot.key not in self._scratch:
+                self.assign(slot, variables[slot.path])
+            elif slot.path in saved.deleted and isinstance(slot.holder, dict):
+                slot.holder.pop(slot.key, None)
+        for path in libraries.globals.keys() & variables.keys():
+            libraries.globals[path].kind.fill(libraries.globals[path], variables[path])
+        for slot in self._kept or ():
+            if slot.parent and slot.path in variables:
+                assign(slot.holder, slot.key, variables[slot.path])
+
+
+def function_in(frame: types.FrameType) -> types.FunctionType:
+    """Return a function that does nothing, and belongs to the module of a frame. It stands for the program."""
+    return types.FunctionType((lambda: None).__code__, frame.f_globals)
+
+
+def _frames_of(frame: types.FrameType) -> list[types.FrameType]:
+    """Return a frame, and those of its callers that belong to the program."""
+    frames, caller = [frame], frame.f_back
+    while caller is not None:
+        frames += [caller] * is_of_program(caller.f_globals.get("__name__"))
+        caller = caller.f_back
+    return frames
+
+
+def _is_module(frame: types.FrameType) -> bool:
+    return not frame.f_code.co_flags & inspect.CO_OPTIMIZED
+
+
+def _read(slots: Sequence[Slot]) -> Iterator[Slot]:
+    """Yield those of some slots that have a value, with the value that they have now."""
+    for slot in slots:
+        holder = slot.holder
+        if holder is None:
+            yield slot
+            continue
+        if isinstance(holder, types.FrameType):
+            holder = holder.f_locals
+        elif not isinstance(holder, dict):
+            holder = vars(holder) if isinstance(holder, type) else attributes_of(holder)
+        if slot.key in holder:
+            yield slot._replace(value=holder[slot.key])
+
+
+def _is_state(slot: Slot) -> bool:
+    """Return False for what ``import``, ``def`` and ``class`` have bound in a module, and for Python's own names."""
+    if isinstance(slot.holder, types.FrameType | None):
+        return not is_ours(slot.value)
+    is_defined = issubclass(type(slot.value), type | types.FunctionType | types.BuiltinFunctionType)
+    is_defined = is_defined and slot.value.__name__ == slot.key
+    return not (is_defined or is_found_by_name(slot.value) or slot.key.startswith("__") or is_ours(slot.value))

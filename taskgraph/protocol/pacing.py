@@ -1,0 +1,112 @@
+"""Decide when the next snapshot is due: so that snapshots take 1 % of the time, and keep ``max_lost_s``."""
+
+from __future__ import annotations
+
+import math
+
+WORK_PER_COST = 100
+"""The program runs so many times as long as a snapshot takes, before the next one."""
+EARLY = 0.1
+"""This part of the cost counts after the first boundaries, which get their memory, and after one that has failed."""
+RECENT = 3
+TELL_AFTER = 5
+"""The first boundaries say little: they get their memory."""
+
+
+class Pace:
+    """The time between two snapshots, from what the last ones have cost.
+
+    Parameters
+    ----------
+    first
+        So many snapshots count as `EARLY`.
+    recent
+        The fastest of so many snapshots counts. One that waits for a late rank says little.
+    """
+
+    def __init__(self, *, first: int = 0, recent: int = 1) -> None:
+        self._first, self._recent = first, recent
+        self._costs_s: list[float] = []
+        self._warm_s = 0.0
+
+    @property
+    def due_s(self) -> float:
+        """How long after the last snapshot the next one pays."""
+        return WORK_PER_COST * min(self._costs_s, default=0.0)
+
+    def note(self, cost_s: float, *, is_warm: bool = False, has_hosts: bool = False) -> None:
+        """Note what a snapshot has cost.
+
+        Parameters
+        ----------
+        is_warm
+            Whether a large state has found its memory ready. Later snapshots are then as fast as this one.
+        has_hosts
+            Whether it may still have waited for the memory of a backup.
+        """
+        is_first, self._first = self._first > 0, self._first - 1
+        if is_warm:
+            if not (has_hosts or self._warm_s):
+                self._costs_s.clear()
+            self._warm_s, is_first = cost_s, is_first and has_hosts
+        elif self._warm_s:  # it could not wait for its memory
+            cost_s = min(cost_s, 2 * self._warm_s)
+        self._costs_s = [*self._costs_s, cost_s * EARLY if is_first else cost_s][-self._recent :]
+
+
+def retry_s(cost_s: float) -> float:
+    """Return how long after a failed attempt at a snapshot the next one pays, given what it has cost."""
+    return WORK_PER_COST * EARLY * cost_s
+
+
+class LossLimit:
+    """Follows the boundaries of a job.
+
+    Parameters
+    ----------
+    limit_s
+        The option. None: there is no limit.
+    has_backups
+        Whether other hosts get copies. A boundary is then safe only at the next one, so two intervals may be lost.
+    """
+
+    def __init__(self, limit_s: float | None, *, has_backups: bool) -> None:
+        self._limit_s = limit_s
+        self._intervals = 1 + has_backups
+        self._lates_s: list[float] = []
+        self._count = 0
+
+    @property
+    def period_s(self) -> float:
+        """The longest time from the end of one boundary to the end of the next."""
+        return math.inf if self._limit_s is None else self._limit_s / self._intervals
+
+    @property
+    def due_s(self) -> float:
+        """How long after a boundary the next one is due. It waits for the end of a step, and takes time itself."""
+        if self._limit_s is None:
+            return math.inf
+        return max(0.0, 0.9 * self.period_s - max(self._lates_s, default=self.period_s / 2))
+
+    def note(self, planned_s: float, period_s: float, cost_s: float) -> str | None:
+        """Note a boundary. Return what the limit costs, once.
+
+        Parameters
+        ----------
+        planned_s, period_s
+            How long after the one before it was due, and when it was over.
+        cost_s
+            How long the program has stood still for it.
+        """
+        self._lates_s = [*self._lates_s, max(0.0, period_s - planned_s)][-RECENT:]
+        self._count += 1
+        if self._limit_s is None or self._count != TELL_AFTER:
+            return None
+        period_s = period_s if period_s > self.period_s else self.due_s + self._lates_s[-1]
+        cost = f"a snapshot takes {cost_s:.2g} s, at most {cost_s / period_s:.1%} of the time".replace("%", " %")
+        if period_s > self.period_s:
+            return (
+                f"max_lost_s={self._limit_s:g} cannot be kept: a failure may cost {period_s * self._intervals:.2g} s, "
+                f"since snapshots are taken only between steps; {cost}"
+            )
+        return f"a failure costs at most {self._limit_s:g} s of work (max_lost_s); {cost}"
