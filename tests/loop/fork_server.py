@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import gc
 import importlib
+import itertools
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
+import threading
 import traceback
 import types
 from collections.abc import Sequence
@@ -47,6 +50,7 @@ class ForkServer:
         *,
         stop_after: int | None = None,
         as_rank: int | None = None,
+        with_steps: bool = False,
         **options: object,
     ) -> Run:
         """Run a script in a folder.
@@ -57,13 +61,14 @@ class ForkServer:
             Send SIGUSR1 when the job has passed this many boundaries. Until then it has one every other step.
         as_rank
             Do not start a job, but call ``main`` as an ordinary function, as this rank.
+        with_steps
+            Let ``comm.steps`` of this rank be `taskgraph.steps`, and not `range`.
         **options
             Options of the job. They are set in the environment.
         """
         environ = {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
-        print(
-            json.dumps([str(script), str(folder), environ, stop_after, as_rank]), file=self._process.stdin, flush=True
-        )
+        order = [str(script), str(folder), environ, stop_after, as_rank, with_steps]
+        print(json.dumps(order), file=self._process.stdin, flush=True)
         status = int(self._process.stdout.readline())  # an alarm ends the script after LIMIT_S
         found = json.loads((folder / "found").read_text()) if status == 0 else [None, None]
         return Run(status, *found, (folder / "stderr").read_text())
@@ -75,10 +80,17 @@ class ForkServer:
 class PlainComm:
     """The communicator of a rank whose peers all have the same values, without taskgraph."""
 
-    steps = range
-
     def __init__(self, rank: int, size: int) -> None:
         self.rank, self.size = rank, size
+
+    @staticmethod
+    def steps(*numbers, label=""):
+        is_endless = not numbers or numbers[-1] is None
+        return PlainComm.loop(itertools.count(*numbers[:-1]) if is_endless else range(*numbers))
+
+    @staticmethod
+    def loop(items):
+        return items
 
     def barrier(self):
         pass
@@ -86,12 +98,18 @@ class PlainComm:
     def allreduce(self, value):
         return self.size * value
 
-    def gather(self, value):
+    def gather(self, value, root=0):
         return value
+
+    bcast = gather
+
+    def allgather(self, value):
+        return [value] * self.size
 
 
 def signal_after(boundaries: int) -> None:
     """Let a job without MPI get SIGUSR1 at a certain step. One from outside would come at any step, or too late."""
+    from taskgraph.loop.steps import stride
     from taskgraph.runtime.alone import Alone
 
     begins, passed = Alone.begins, []
@@ -102,7 +120,7 @@ def signal_after(boundaries: int) -> None:
         passed.append(epoch)
         return begins(self, epoch)
 
-    Alone.begins = counted
+    stride.GROWTH, Alone.begins = 1, counted
     Alone.needs_boundary = lambda self: True
 
 
@@ -117,15 +135,23 @@ def all_digits(value: object) -> str:
         return repr(value)
 
 
-def run_script(script: str, folder: str, environ: dict[str, str], stop_after: int | None, as_rank: int | None) -> None:
+def run_script(
+    script: str, folder: str, environ: dict[str, str], stop_after: int | None, as_rank: int | None, with_steps: bool
+) -> None:
     signal.alarm(LIMIT_S)
     os.chdir(folder)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    globals()["__name__"] = "fork_server"  # so that the functions of this file are no part of the program
     for number, name in enumerate(["stdout", "stderr"], 1):
         os.dup2(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), number)
     os.environ.update(environ)
     if stop_after is not None:
         signal_after(stop_after)
+    if with_steps:
+        PlainComm.loop = sys.modules["taskgraph"].steps
+    if as_rank is not None:  # as `taskgraph.run` does
+        for seed in (random.seed, sys.modules["numpy.random"].seed):
+            seed(as_rank)
     module = types.ModuleType("__main__" if as_rank is None else "program")
     module.__file__, sys.argv = script, [script]
     sys.modules[module.__name__] = module
@@ -136,7 +162,7 @@ def run_script(script: str, folder: str, environ: dict[str, str], stop_after: in
 
 
 def serve(libraries: Sequence[str]) -> None:
-    for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph"]:
+    for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph.loop.run.api"]:
         importlib.import_module(name)
     gc.freeze()  # or the first collection in each fork would copy most of its memory
     for line in sys.stdin:
@@ -146,6 +172,7 @@ def serve(libraries: Sequence[str]) -> None:
         status = 1
         try:
             run_script(*json.loads(line))
+            threading._shutdown()  # `taskgraph.steps` ends its job there
             status = 0
         except SystemExit as ended:
             status = ended.code

@@ -379,6 +379,8 @@ class Checks:
             state = [(number, m.phase.name, m.generation, m.boundary) for number, m in members]
             self.bad("the job hangs", str(state))
         self._check_status()
+        if self._plan.placement == "steps" and max(self.decisions) > 0:
+            self.bad("a job with tg.steps goes on without one of its ranks")
         if {fault.kind for fault in self._plan.faults} <= set(SUSPENSIONS) and max(self.decisions) > 0:
             self.bad("a job that was only suspended has lost ranks")
         if world.stats["WIPE"] or (self._ending is not None and self._ending.message):

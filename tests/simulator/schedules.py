@@ -170,7 +170,13 @@ def schedule(seed: int) -> Schedule:
     chance = random.Random(f"late {seed}")
     if chance.random() < 0.02:
         return _writing_late(chance, plan)
-    return replace(plan, faults=(*faults, *_killing_etcd(random.Random(seed + 0.5), plan), *_asleep(plan)))
+    plan = replace(plan, faults=(*faults, *_killing_etcd(random.Random(seed + 0.5), plan), *_asleep(plan)))
+    return _with_steps(plan) if seed % 10 == 7 else plan
+
+
+def _with_steps(plan: Schedule) -> Schedule:
+    """Return a schedule with the placement of `taskgraph.steps`: a task for each rank, and a snapshot in each epoch."""
+    return replace(plan, placement="steps", tasks=plan.ranks, every=1, stateless=frozenset(), mismatch_at=-1)
 
 
 def _killing_etcd(rng: random.Random, plan: Schedule) -> list[Fault]:

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from taskgraph.loop.state import patches
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries
 from taskgraph.loop.state.kinds import AS_IT_IS
 from taskgraph.loop.state.patches import When
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import (
-    libraries,
-)
+from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.origin import WITH_OWN_FILES
 
 libraries.of_process.add("joblib")

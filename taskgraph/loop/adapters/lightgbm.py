@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt
 from taskgraph.loop.state.attributes import attributes_of
 
 

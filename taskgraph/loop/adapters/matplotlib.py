@@ -6,12 +6,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-    within,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries, within
 from taskgraph.loop.state.kinds import DICT
 from taskgraph.loop.state.origin import WITH_OWN_FILES, imported
 

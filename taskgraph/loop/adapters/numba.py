@@ -5,13 +5,7 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-    option,
-    within,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries, option, within
 from taskgraph.loop.state.origin import WITH_OWN_FILES, imported
 
 _STATE = ctypes.c_ubyte * 2520

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt
 from taskgraph.loop.state.pickling import CannotCopy, is_copied_as_another_class
 from taskgraph.loop.state.walk import TEACH
 

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries
 from taskgraph.loop.state.kinds import AS_IT_IS
 
 adapt(lambda cls: str(cls.__module__).startswith("rich.progress"), Adapter(AS_IT_IS))

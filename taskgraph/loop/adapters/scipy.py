@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import re
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-    option_by_keywords,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries, option_by_keywords
 from taskgraph.loop.state.kinds import AS_IT_IS
 
 adapt("builtins.SuperLU", Adapter(AS_IT_IS))

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt
 from taskgraph.loop.state.kind import Reduced
 from taskgraph.loop.state.origin import imported
 

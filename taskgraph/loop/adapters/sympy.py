@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt
 from taskgraph.loop.state.attributes import attributes_of
 from taskgraph.loop.state.kind import Reduced
 from taskgraph.loop.state.origin import imported

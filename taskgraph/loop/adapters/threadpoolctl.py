@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Accessors,
-    libraries,
-)
+from taskgraph.loop.state.adapter import Accessors, libraries
 
 
 def _limits(module: Any, setter: Any) -> Accessors:

@@ -5,11 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from taskgraph.loop.state.adapter import (
-    Adapter,
-    adapt,
-    libraries,
-)
+from taskgraph.loop.state.adapter import Adapter, adapt, libraries
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import AS_IT_IS
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import (
-    libraries,
-)
+from taskgraph.loop.state.adapter import libraries
 
 libraries.pools.append("zarr")

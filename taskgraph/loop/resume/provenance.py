@@ -88,7 +88,7 @@ class Provenance:
 
     def __init__(self, function: types.FunctionType, arguments: Iterable[object], config: Config) -> None:
         self._config = config
-        attempt = None if config.supervised is None else SupervisedAttempt.decode(config.supervised)
+        attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = _digest_of_code(function.__code__)
         self._command = [os.getcwd(), *sys.argv[1:]]

@@ -109,7 +109,7 @@ def _number_of_tasks(config: Config) -> int:
             raise
         # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
         logging.getLogger(__name__).warning("the number of tasks of the checkpoint is not known: %s", error)
-    attempt = None if config.supervised is None else SupervisedAttempt.decode(config.supervised)
+    attempt = SupervisedAttempt.of(config.supervised)
     if attempt is not None and attempt.number:
         return attempt.first_ranks
     if launched is None:

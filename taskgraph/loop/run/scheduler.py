@@ -25,15 +25,7 @@ from taskgraph.loop.run.turns import TurnThread
 from taskgraph.loop.state import holdings, random_state
 from taskgraph.program.task_messenger import TaskMessenger
 from taskgraph.protocol.pacing import LossLimit, Pace, retry_s
-from taskgraph.protocol.quiescence import (
-    NEVER,
-    Probe,
-    ProbeReply,
-    Quiescence,
-    QuiescenceDetector,
-    StepLimits,
-    Verdict,
-)
+from taskgraph.protocol.quiescence import NEVER, Probe, ProbeReply, Quiescence, QuiescenceDetector, StepLimits, Verdict
 from taskgraph.protocol.tree import children, parent
 from taskgraph.record.activity import counts_as
 

@@ -7,6 +7,7 @@ other container of numbers and text; the objects within it have entries of their
 from __future__ import annotations
 
 import collections
+import ctypes
 import pickle
 import types
 import warnings
@@ -102,8 +103,11 @@ def entries_of(roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool
 
 
 def is_ours(value: object) -> bool:
-    """Return whether an object belongs to taskgraph, such as `comm` or a request."""
-    return type(value).__module__.startswith("taskgraph.") and not isinstance(value, Missing)
+    """Return whether an object belongs to taskgraph, such as `comm` or a request.
+
+    The type of an array of ctypes names the module that has made it first, which may be our unpickler.
+    """
+    return type(value).__module__.startswith("taskgraph.") and not isinstance(value, Missing | ctypes.Array)
 
 
 class Missing:

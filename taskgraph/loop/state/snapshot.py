@@ -9,6 +9,7 @@ Rule 4: other large arrays are stored apart from the pickle, and never copied he
 
 from __future__ import annotations
 
+import collections
 import ctypes
 import io
 import pickle
@@ -33,7 +34,7 @@ from taskgraph.loop.state.cached_results import (
 from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.entries import Entry, Slot, assign, delete
 from taskgraph.loop.state.kind import Hooks, Kind
-from taskgraph.loop.state.kinds import LOCK, OBJECT, can_be_pickled, kind_of
+from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, can_be_pickled, kind_of
 from taskgraph.loop.state.listing import sizes_of
 from taskgraph.loop.state.locks import is_held
 from taskgraph.loop.state.outside import Outside
@@ -48,7 +49,7 @@ from taskgraph.loop.state.pickling import (
 )
 from taskgraph.loop.state.register import look_at_names
 from taskgraph.loop.state.table import with_table
-from taskgraph.loop.state.views import base_of
+from taskgraph.loop.state.views import base_of, shift
 from taskgraph.loop.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
 from taskgraph.loop.state.writes import written_in_each_step
 from taskgraph.program.framework import LARGE_STATE
@@ -59,6 +60,9 @@ CONSTANT = 1 << 20
 
 WATCHED = 1 << 20
 """A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
+
+_ALIGNED = 4096
+"""Programs align memory to at most so many bytes."""
 
 _LIST = "Make a list of what it yields: items = iter(list(...))"
 
@@ -421,7 +425,11 @@ class LoopState:
         self.apply(saved)
         now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
         hashed = {path for path, number in saved.prints.items() if number}  # format 2 has checksums of all tensors
-        changed = differing(saved.prints, self._fingerprint(now, hashed))
+        prints = self._fingerprint(now, hashed)
+        changed = differing(saved.prints, prints)
+        if changed:
+            moved = self._follow_views(now, saved.prints, prints)
+            changed = [path for path in changed if path not in moved]
         if changed:
             raise Unkeepable(
                 changed[0],
@@ -430,6 +438,24 @@ class LoopState:
                 "say how to keep it by tg.register",
             )
         self._let_arrays_end()
+
+    def _follow_views(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
+        """Move the content of memory that the program aligns by itself to where its views lie now. Return their paths.
+
+        The checksum of a view is its offset.
+        """
+        views = collections.defaultdict[str, list[str]](list)
+        for path, value, _ in reach(variables, self._leave_out):
+            if isinstance(value, np.ndarray) and path in then and path in now and (base := base_of(value)) is not None:
+                views[self._paths.get(id(base), "")].append(path)
+        moved = set()
+        for name, paths in views.items():
+            by, *others = {now[path] - then[path] for path in paths}
+            if name.endswith(BASE) and not others and 0 < abs(by) < _ALIGNED:
+                if (base := self._found[name][0]).flags.c_contiguous and base.flags.writeable:
+                    shift(base, by)
+                    moved.update(paths)
+        return moved
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` returns the object for a path that the program does not have."""

@@ -17,17 +17,20 @@ from taskgraph.loop.state.kind import Reduced
 BETWEEN: type = type(as_strided(np.zeros(1)).base)
 """The type of what NumPy puts between a view made by `as_strided` and the array that it is a view of."""
 
+_BASE: Any = vars(np.ndarray)["base"]
+"""A subclass may have another attribute of this name."""
+
 _MEMORY = (bytes, bytearray, memoryview, pickle.PickleBuffer)
 
 
 def base_of(array: NDArray[Any]) -> NDArray[Any] | None:
     """Return the array that this one is a view of. None: it owns its memory, or shares that of another object."""
-    base: Any = array.base
+    base: Any = _BASE.__get__(array)
     found: NDArray[Any] | None = None
     while isinstance(base, np.ndarray | BETWEEN):  # NumPy itself does not look behind `as_strided`
         if isinstance(base, np.ndarray):
             found = base
-        base = getattr(base, "base")  # noqa: B009  # mypy does not know the type
+        base = _BASE.__get__(base) if base is found else getattr(base, "base")  # noqa: B009  # unknown to mypy
     return found
 
 
@@ -97,6 +100,12 @@ def offset_of(array: NDArray[Any]) -> int:
     """Return where a view begins in the memory of the array that it belongs to, in bytes."""
     base = base_of(array)
     return 0 if base is None else address_of(array) - address_of(base)
+
+
+def shift(base: NDArray[Any], by: int) -> None:
+    """Move the content of a contiguous array by some bytes. What leaves it at one end enters at the other."""
+    memory = base.reshape(-1).view(np.uint8)
+    memory[:] = np.roll(memory, by)
 
 
 def reduce_array(array: NDArray[Any]) -> Reduced:

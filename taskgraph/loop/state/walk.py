@@ -132,6 +132,16 @@ def reach(
     return walk(roots, Rules(), leave_out, modules)
 
 
+class Among:
+    """Tells whether an object is one of some, given their ids."""
+
+    def __init__(self, ids: Container[int]) -> None:
+        self._ids = ids
+
+    def __contains__(self, value: object) -> bool:
+        return id(value) in self._ids
+
+
 def reach_outside(
     roots: Mapping[str, object],
     leave_out: tuple[type, ...] = (),

@@ -94,11 +94,6 @@ def number_of_ranks() -> int:
     return ranks
 
 
-def attempt_of(config: Config) -> SupervisedAttempt | None:
-    """Return the attempt of ``taskgraph run`` that this process belongs to."""
-    return None if config.supervised is None else SupervisedAttempt.decode(config.supervised)
-
-
 def will_resume(config: Config) -> bool:
     """Return whether a job finds a state when it starts.
 
@@ -113,7 +108,7 @@ def will_resume(config: Config) -> bool:
             f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now: a "
             f"program with tg.steps needs as many as before. Start it with -n {ranks}, or afresh with resume='never'"
         )
-    attempt = attempt_of(config)
+    attempt = SupervisedAttempt.of(config.supervised)
     return ranks is not None or (attempt is not None and attempt.has_state)
 
 

@@ -25,7 +25,7 @@ from taskgraph.loop.state import large_state
 from taskgraph.loop.state.packed import Large, Places
 from taskgraph.loop.steps.engine import Backup, Engine, JobOver
 from taskgraph.loop.steps.failure import ProgramFailed, fail
-from taskgraph.loop.steps.job import StepsJob, attempt_of
+from taskgraph.loop.steps.job import StepsJob
 from taskgraph.loop.steps.meetings import Meetings
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.watched import WatchedProgram
@@ -33,6 +33,7 @@ from taskgraph.loop.steps.written_files import WrittenFiles
 from taskgraph.program.framework import LARGE_STATE, Stored
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.record.activity import counts_as
+from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.rank.exit import status_of_program
 
 MOST_POSITIONS = 1000
@@ -215,7 +216,7 @@ class Session:
             del self._positions[next(iter(self._positions))]
         self._engine.next_epoch()
         self.meetings.meet("behind a boundary")  # at a stop no rank may enter a step, and wait there for the others
-        if self._engine.epoch == 1 and (attempt := attempt_of(self.job.config)) is not None:
+        if self._engine.epoch == 1 and (attempt := SupervisedAttempt.of(self.job.config.supervised)) is not None:
             attempt.saved()
 
     def _state_at(self, mark: Mark) -> TaskState:

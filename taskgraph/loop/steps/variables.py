@@ -6,6 +6,7 @@ A process has one task, so nothing is shared, and a variable of a module is save
 from __future__ import annotations
 
 import inspect
+import io
 import random
 import types
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
@@ -23,7 +24,9 @@ from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_our
 from taskgraph.loop.state.globals import Globals
 from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.outside import Outside
-from taskgraph.loop.state.snapshot import LoopState, SavedState
+from taskgraph.loop.state.pickling import NO_TASK, StatePickler
+from taskgraph.loop.state.snapshot import Found, LoopState, SavedState
+from taskgraph.loop.state.walk import Among, Rules, walk
 
 _PLAIN = (
     int,
@@ -64,7 +67,8 @@ class Variables(LoopState):
         self._frames = _frames_of(frame)
         self._scratch = frozenset(scratch)
         self._kept: list[Slot] | None = None
-        self._used = self._used_by_functions()
+        self._late: dict[str, object] = {}
+        self._used = self._used_by_functions(keeps_all=keep is None)
         self._look_for_scratch()
         if keep is not None:
             self._kept = self._slots_of(keep)
@@ -74,7 +78,7 @@ class Variables(LoopState):
 
     # ---- which variables there are ----
 
-    def _used_by_functions(self) -> list[Slot]:
+    def _used_by_functions(self, *, keeps_all: bool) -> list[Slot]:
         """Return the variables of modules and classes that functions may use, without their values."""
         used = Globals(str(self._frames[0].f_globals.get("__name__")))
         for frame in self._frames:
@@ -90,7 +94,7 @@ class Variables(LoopState):
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
             used.add_module(module)
         self.outside = Outside(unlocks_arrays=used.unlocks_arrays)
-        slots = []
+        slots, changed = [], used.changed()
         for path, (names, name) in used.shared.items():
             if isinstance(names, dict) and name:
                 slots.append(Slot(self._path(names, name), None, names, name))
@@ -98,6 +102,8 @@ class Variables(LoopState):
                 slots.append(Slot(path, None, cls, name))
             elif not name and names[name] and not isinstance(names[name], tuple):  # a cell, or a function's attributes
                 slots.append(Slot(path, names[name]))
+            elif not name and keeps_all and _may_change(path, names[name], changed):
+                self._late[path] = names[name]
         modules = {id(names): names for names in used.functions.values()}.values()
         return slots + [Slot(self._path(one, name), None, one, name) for one in modules for name in used.assigned()]
 
@@ -129,6 +135,23 @@ class Variables(LoopState):
     def _variables(self) -> dict[str, object]:
         hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
         return {path: one.value for path, one in self._slots().items()} | hidden | holdings.variables()
+
+    def _find(self, roots: Mapping[str, object]) -> Found:
+        """Add the objects that only `_late` leads to, if these can be saved. Checkpoints name others by their paths."""
+        found = super()._find(roots)
+        for path, value in list(self._late.items()):
+            try:
+                known = Among({id(one) for one, _ in found.values()})
+                more = {at: (one, kind) for at, one, kind in walk({path: value}, Rules(), known=known)}
+                pickler = StatePickler(
+                    io.BytesIO(), {id(one): at for at, (one, _) in (found | more).items()}, NO_TASK, []
+                )
+                pickler.dump([kind.borrow(one) for one, kind in more.values()])
+            except Exception:  # pickle raises errors of any type
+                del self._late[path]
+            else:
+                found |= more
+        return found
 
     def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
         own = {path: one for path, one in variables.items() if path not in libraries.globals}
@@ -206,6 +229,14 @@ def _frames_of(frame: types.FrameType) -> list[types.FrameType]:
         frames += [caller] * is_of_program(caller.f_globals.get("__name__"))
         caller = caller.f_back
     return frames
+
+
+def _may_change(path: str, value: Any, changed: Container[str]) -> bool:
+    """Return whether a step may change the default arguments of a function, or give it a first attribute."""
+    function, _, part = path.rpartition(".")
+    if part == "__dict__":
+        return function.rpartition(" ")[2].rpartition(".")[2] in changed
+    return isinstance(value, tuple) and any(isinstance(one, list | dict | set | np.ndarray) for one in value)
 
 
 def _is_module(frame: types.FrameType) -> bool:

@@ -72,7 +72,7 @@ class KeeperSpec:
     @property
     def attempt(self) -> SupervisedAttempt | None:
         """The attempt of a supervised run. None: no supervisor launches this job again."""
-        return None if self.supervised is None else SupervisedAttempt.decode(self.supervised)
+        return SupervisedAttempt.of(self.supervised)
 
     def encode(self) -> str:
         """Return the configuration as JSON."""

@@ -79,6 +79,11 @@ class SupervisedAttempt:
             raise UsageError(f"supervised={text!r} is not for you to set: 'taskgraph run' sets this option itself")
         return cls(int(match[1]), match[4], Path(match[6]), int(match[5] or 0), bool(match[2]), int(match[3] or 0))
 
+    @classmethod
+    def of(cls, text: str | None) -> Self | None:
+        """Decode the option if it is set."""
+        return None if text is None else cls.decode(text)
+
     def encode(self) -> str:
         """Return the value of the option."""
         number = f"{self.number}{'+' * self.has_state}{f'/{self.first_ranks}' if self.first_ranks else ''}"

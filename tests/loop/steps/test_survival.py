@@ -226,5 +226,6 @@ def test_the_first_program_of_the_readme_prints_what_it_shows(tmp_path):
     page = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
     program, shown = (re.search(f"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("python", "console"))
     (tmp_path / "relax.py").write_text(program)
-    done = run(tmp_path / "relax.py", ranks=4, faults="kill rank=2 step=100")
+    done = run(tmp_path / "relax.py", ranks=4, faults="kill rank=2 step=5000")
     assert done.stdout == shown.splitlines(keepends=True)[-1], done
+    assert re.search("goes on at step [1-9]", done.stderr), done

@@ -1,0 +1,41 @@
+"""The programs in `corpus` return with `tg.steps` what they do with `range`, also if they resume in another process."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from test_corpus import PROGRAMS, expect_failure, servers, started  # noqa: F401
+
+from taskgraph.protocol.ending import STOPPED_EARLY
+
+_OF_LIBRARY = "a step changes a variable or an option of a library"
+NOT_KEPT = {path.stem: _OF_LIBRARY for path in PROGRAMS if path.parent.name == "within_libraries"} | {
+    "sets_options_of_libraries": _OF_LIBRARY,
+    "precision_of_mpmath": _OF_LIBRARY,
+    "sets": "a step changes os.environ",
+    "a_model_without_shapes_and_a_new_optimizer": "the first optimizer of the process is made in a step",
+}
+"""What docs/steps.md names as not saved, by program. The test fails if one of them is mended and still listed."""
+
+_FOR_TASKS = ("leave_in_different_steps", "compiled_by_numba")
+_PEERS = re.compile(r"comm\.(?!(steps|allreduce|rank|gather|barrier|size|allgather|bcast)\b)")
+ALONE = [path for path in PROGRAMS if not _PEERS.search(path.read_text(encoding="utf-8"))]
+ALONE = [path for path in ALONE if path.stem not in _FOR_TASKS]
+
+
+@pytest.mark.parametrize("program", ALONE, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def test_it_is_kept(request, servers, program, tmp_path):  # noqa: F811
+    plain = servers[0].run(program, tmp_path, as_rank=0)
+    assert plain.status == 0, plain.stderr
+    expect_failure(request, program, NOT_KEPT)
+    for boundaries in (3, 2):  # the first two epochs end before step 1
+        options = {"as_rank": 0, "with_steps": True, "name": "corpus", "checkpoint": tmp_path / f"after {boundaries}"}
+        if (stopped := servers[0].run(program, tmp_path, stop_after=boundaries, **options)).status:
+            break
+    assert stopped.status == STOPPED_EARLY, stopped.stderr
+    assert len(stopped.stderr.splitlines()) == 1, stopped.stderr  # it says where it has stopped, and warns of nothing
+    resumed = servers[1].run(program, tmp_path, resume="require", **options)
+    assert resumed.status == 0, resumed.stderr
+    assert re.search(r"goes on at (?!step 0$)", resumed.stderr, re.MULTILINE), resumed.stderr
+    assert resumed.result == plain.result, resumed.stderr
