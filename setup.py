@@ -1,5 +1,7 @@
 """Compile every ``taskgraph/_native/*.pyx``; those that speak to MPI are linked against the one that is there.
 
+The C files of ``taskgraph/_native/journal`` become ``libjournal.so``, which ``taskgraph run`` preloads into the ranks.
+
 Everything else is in ``pyproject.toml``. What needs an MPI happens when extensions are built, so that metadata and a
 source distribution can be made on a machine without one.
 
@@ -26,6 +28,7 @@ sys.path.insert(0, str(ROOT / "buildsystem"))
 from mpi import Mpi, NoMpi, find_mpi  # noqa: E402 - it is buildsystem/mpi.py
 
 NATIVE = Path("taskgraph/_native")
+JOURNAL = "libjournal"
 RECORD = "built_with.json"
 ABIS = ("openmpi", "mpich")
 NEWEST_PYTHON = (3, 14)
@@ -56,6 +59,11 @@ class BuildNative(build_ext):
     """Translate and compile the modules, and leave beside them a record of the MPI they were compiled for."""
 
     of_abis: Sequence[list[Extension]] = ()
+
+    def get_ext_filename(self, fullname: str) -> str:
+        """Return the file of a module. The preloaded library is no module of one Python, and has a plain name."""
+        is_plain = fullname.rpartition(".")[2] == JOURNAL
+        return f"{os.path.join(*fullname.split('.'))}.so" if is_plain else super().get_ext_filename(fullname)
 
     def run(self) -> None:
         """Complete the descriptions of the modules, build them, then write the record where they went."""
@@ -139,6 +147,7 @@ def _translate(modules: list[Extension], force: bool) -> None:
     """Run Cython. The objects stay the ones that setuptools has prepared; only their sources become C."""
     from Cython.Build import cythonize
 
+    modules = [module for module in modules if module.sources[0].endswith(".pyx")]
     translated = cythonize(modules, nthreads=CORES if CORES > 1 else 0, compiler_directives=DIRECTIVES, force=force)
     for module, made in zip(modules, translated, strict=True):
         module.sources = made.sources
@@ -154,7 +163,13 @@ def _module(source: Path) -> Extension:
     return Extension(f"taskgraph._native.{source.stem}", [str(NATIVE / source.name)], optional=optional)
 
 
+def _journal() -> Extension:
+    sources = [str(NATIVE / "journal" / one.name) for one in sorted((ROOT / NATIVE / "journal").glob("*.c"))]
+    header = str(NATIVE / "journal" / "journal.h")
+    return Extension(f"taskgraph._native.{JOURNAL}", sources, depends=[header], libraries=["dl", "pthread"])
+
+
 setup(
-    ext_modules=[_module(source) for source in sorted((ROOT / NATIVE).glob("*.pyx"))],
+    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _journal()],
     cmdclass={"build_ext": BuildNative},
 )

@@ -124,6 +124,12 @@ class Config:
     inputs: Inputs = ()
     """What else the results depend on. The job does not resume from a checkpoint that was made with other inputs. This
     option cannot be set in the environment."""
+    outputs: bool | tuple[str, ...] = True
+    """Whether the files that a program with `taskgraph.steps` has made go back with its variables. Files and
+    directories: these go back too, although they were there before the job or a child process writes them. In the
+    environment they are separated by ``:``."""
+    outputs_limit_mb: int = 4096
+    """How much old content of these files is kept between two boundaries and in all, in MiB, at least 0."""
     mtbf_s: float = 86400.0
     """Expected time between two failures that only a checkpoint survives, in seconds, 1 to 1e9."""
     seed: int = 0
@@ -213,6 +219,12 @@ class Config:
         if self.max_lost_s is not None:
             self._bound("max_lost_s", 0.1, 1e9)
         self._bound("mtbf_s", 1, 1e9)
+        self._bound("outputs_limit_mb", 0, 2**40)
+        paths = self.outputs if isinstance(self.outputs, tuple) else [self.outputs] * (type(self.outputs) is not bool)
+        if not all(isinstance(path, str) and path and "\0" not in path for path in paths):
+            raise UsageError(
+                f"outputs={self.outputs!r} is neither False nor a list of paths: write outputs=['results']"
+            )
         self._bound("checkpoint_timeout_s", 0, 86400)
         self._check_checkpoints()
         if self.record is not None and (not isinstance(self.record, str) or not self.record):
@@ -357,6 +369,8 @@ def _plain(option: str, value: object) -> object:
     """Return an argument in the form that `Config` has. What is not understood stays as it is, and is refused there."""
     if option in _SWITCHES:
         return _parse(option, value, option) if isinstance(value, str) else value
+    if option == "outputs":
+        return _outputs(value)
     if isinstance(value, os.PathLike) and _kinds().get(option, "").startswith("str"):
         return os.fspath(value)
     if isinstance(value, timedelta) and option.endswith("_s"):
@@ -374,6 +388,15 @@ def _plain(option: str, value: object) -> object:
     word = value.strip().lower()
     words = ("auto",) if option == "checkpoint_every" else get_args(_CHOICES.get(option))
     return word if word in words else value
+
+
+def _outputs(value: object) -> object:
+    if isinstance(value, str):
+        return tuple(value.split(os.pathsep)) if (on := read_switch(value)) is None else on
+    paths = [value] if isinstance(value, os.PathLike) else value
+    if isinstance(paths, list | tuple):
+        return tuple(os.fspath(one) if isinstance(one, os.PathLike) else one for one in paths) or True
+    return value
 
 
 def _parse(option: str, text: str, called: str | None = None) -> object:

@@ -179,7 +179,8 @@ def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_t
     wanted = {"LICENSE", "CHANGELOG.md", "Makefile", "setup.py", "buildsystem/backend.py", "buildsystem/find-python.sh"}
     native = {f"taskgraph/_native/{path.name}" for path in (ROOT / "taskgraph/_native").glob("*.p*") if path.is_file()}
     assert wanted | native | {"taskgraph/py.typed", "tests/test_build.py"} <= names
-    assert not [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
+    made = [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
+    assert sorted(made) == [f"taskgraph/_native/journal/{name}.c" for name in ("calls", "journal", "streams")]
 
 
 @pytest.mark.soak
@@ -193,6 +194,7 @@ def test_a_wheel_holds_the_modules_their_stubs_and_the_record(archive, wheel_fil
     assert {name for name in sources if name.endswith((".py", ".pyi", ".pxd", ".typed", ".html"))} <= names
     for source in (name.removesuffix(".pyx") for name in sources if name.endswith(".pyx")):
         assert [name for name in names if name.startswith(f"{source}.cpython")], source
+    assert "taskgraph/_native/libjournal.so" in names
     assert not [name for name in names if name.endswith(".c") or not name.startswith("taskgraph")]
 
 

@@ -187,7 +187,9 @@ ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*.py")}
 
 
 def test_only_its_adapter_names_a_library():
-    names = re.compile(rf"\b({'|'.join(ADAPTERS - {'mpi4py'})}|pytorch|pyplot|param_groups)\b", re.IGNORECASE)
+    names = re.compile(
+        rf"\b({'|'.join(ADAPTERS - {'mpi4py', *sys.stdlib_module_names})}|pytorch|pyplot|param_groups)\b", re.IGNORECASE
+    )
     others = [path for path in (PACKAGE / "loop").rglob("*.py") if path.parent.name != "adapters"]
     others = [path for path in others if path.name not in ("api.py", "job.py")]  # they tell users of libraries
     assert not [f"{path.name}: {name}" for path in others for name in names.findall(path.read_text(encoding="utf-8"))]

@@ -21,6 +21,8 @@ cdef bint concerns_files(const char* event) noexcept:
         return not (
             strcmp(event, "open") and strcmp(event, "os.remove") and strcmp(event, "os.rename")
             and strcmp(event, "os.truncate") and strcmp(event, "os.listdir") and strcmp(event, "os.scandir")
+            and strcmp(event, "os.mkdir") and strcmp(event, "os.rmdir") and strcmp(event, "os.link")
+            and strcmp(event, "os.symlink")
         )
     return event[0] == b"s" and not strcmp(event, "sqlite3.connect")
 

@@ -23,6 +23,8 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("task state", "loop.resume.task_state.TaskState", "loop.task.TaskState"),
     ("mark", "loop.resume.marks.Mark", "loop.mark.Mark"),
     ("edit", "loop.resume.provenance.Edit", ""),
+    ("mark of outputs", "loop.steps.outputs.files.OutputMark", ""),
+    ("positions of files", "loop.steps.outputs.held_files.Positions", ""),
     ("packed", "loop.state.packed.Packed", "loop.state.packed.Packed"),
     ("start", "loop.resume.edits.Start", "loop.other_arguments.Start"),
     ("content of a file", "loop.run.sandbox.recording.Content", "loop.state.first_answers.Content"),

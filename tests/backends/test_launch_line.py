@@ -189,7 +189,7 @@ def test_the_driver_begins_where_it_is_seen_to(words, options, command):
     ],
 )
 def test_options_of_the_launcher_are_passed_on_and_those_of_the_driver_left_alone(words, expected):
-    done = CliRunner().invoke(main, ["run", "--dry-run", *words])
+    done = CliRunner().invoke(main, ["run", "--dry-run", *words], env={"TASKGRAPH_OUTPUTS": "0"})
     assert done.exit_code == 0, done.output
     assert done.output.strip().endswith(expected.format(python=sys.executable))
 

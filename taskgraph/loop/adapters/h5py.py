@@ -1,12 +1,13 @@
-"""h5py: `taskgraph.run` refuses an open file. With `taskgraph.steps` each boundary flushes it."""
+"""h5py: `taskgraph.run` refuses an open file. With `taskgraph.steps` a boundary flushes it, and a resume reopens it."""
 
 from __future__ import annotations
 
+import ctypes
 import os
-from functools import partial
+from contextlib import suppress
 from typing import Any
 
-from taskgraph.loop.state.adapter import USE_STEPS, Adapter, OpenFile, adapt, adapt_for_steps, libraries
+from taskgraph.loop.state.adapter import USE_STEPS, Adapter, OpenFile, adapt, adapt_for_steps, instances_of, libraries
 from taskgraph.loop.state.kinds import HANDLE
 from taskgraph.loop.state.origin import imported
 
@@ -21,21 +22,75 @@ def _is_open_file(cls: type) -> bool:
     return cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset")
 
 
-def _writable() -> list[tuple[str, Any]]:
-    """Return the name and the id of each file that is open for writing, in the same order on all ranks."""
+def _writable() -> list[Any]:
+    """Return the ids of the files that are open for writing."""
     h5f = imported("h5py.h5f")
-    ids = [one for one in h5f.get_obj_ids(types=h5f.OBJ_FILE) if one.get_intent() & h5f.ACC_RDWR]
-    return sorted({os.fsdecode(one.name): one for one in ids}.items())
+    return [one for one in h5f.get_obj_ids(types=h5f.OBJ_FILE) if one.get_intent() & h5f.ACC_RDWR]
 
 
-def _flush(path: str) -> None:
-    """Flush a file, given its name: an id that we held would keep it open."""
-    for _, one in filter(lambda file: file[0] == path, _writable()):
-        imported("h5py.h5f").flush(one)
+class _File:
+    """An open file, known by its name: an id that we held would keep it open."""
+
+    def __init__(self, name: bytes) -> None:
+        self._name = name
+        self._objects: list[tuple[Any, bytes | None]] = []  # with their paths in the file; None: the file itself
+        self._access: Any = None
+        self._is_swmr = False
+
+    def _ids(self) -> list[Any]:
+        return [one for one in _writable() if one.name == self._name]
+
+    def flush(self) -> None:
+        for one in self._ids()[:1]:
+            imported("h5py.h5f").flush(one)
+
+    def close(self) -> None:
+        h5py, ids = imported("h5py"), self._ids()
+        if not ids:
+            return
+        classes = h5py.HLObject, h5py.AttributeManager, getattr(imported("h5py._hl.dims"), "DimensionManager", _File)
+        for one in (one for cls in classes for one in instances_of(cls) if getattr(one, "_id", None)):
+            if h5py.h5f.get_name(one._id) == self._name:
+                self._objects.append(
+                    (one, None if isinstance(one._id, h5py.h5f.FileID) else h5py.h5i.get_name(one._id))
+                )
+        self._access, self._is_swmr = ids[0].get_access_plist(), bool(ids[0].get_intent() & h5py.h5f.ACC_SWMR_WRITE)
+        for one in filter(None, ids):
+            h5py.File(one).close()
+
+    def reopen(self, path: str, _: object) -> None:
+        """Give the objects of the program ids in the file as it is now."""
+        h5py, objects, self._objects = imported("h5py"), self._objects, []
+        if not objects or not os.path.exists(path):
+            return
+        _clear_status_flags(self._access)
+        file = h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDWR, self._access)
+        if self._is_swmr:
+            file.start_swmr_write()
+        for one, name in objects:
+            with suppress(KeyError):  # the loop had removed it
+                one._id = file if name is None else h5py.h5o.open(file, name)
+            vars(one).get("_cache_props", {}).clear()
+        self._access = None
+
+
+def _clear_status_flags(access: Any) -> None:
+    """Do what h5clear does. At the boundary the file was open, and the newest format has a flag that says so."""
+    with suppress(OSError, AttributeError):
+        library = ctypes.CDLL(imported("h5py.defs").__file__)
+        library.H5Pset(ctypes.c_int64(access.id), b"clear_status_flags", ctypes.byref(ctypes.c_int(1)))
+
+
+def _open_files() -> list[OpenFile]:
+    """Return the files in the same order on all ranks."""
+    files = {os.fsdecode(name): _File(name) for name in sorted({one.name for one in _writable()})}
+    on_disk = {path: one for path, one in files.items() if os.path.isfile(path)}
+    return [OpenFile(path, one.flush, close=one.close, reopen=one.reopen) for path, one in on_disk.items()]
 
 
 adapt(_is_open_file, Adapter(refuse=_why_not))
 adapt_for_steps(_is_open_file, HANDLE)
-libraries.open_files.append(lambda: [OpenFile(path, partial(_flush, path)) for path, _ in _writable()])
+adapt_for_steps("h5py.AttributeManager", HANDLE)
+libraries.open_files.append(_open_files)
 libraries.of_process.add("h5py")
 libraries.with_own_communicators.append("set_fapl_mpio")

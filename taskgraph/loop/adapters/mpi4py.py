@@ -7,6 +7,7 @@ from typing import Any
 from taskgraph.loop.state.adapter import Adapter, adapt_for_steps
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.origin import imported
 from taskgraph.loop.state.pickling import CannotCopy
 
 
@@ -25,6 +26,22 @@ class _Request(Kind):
     content = borrow
 
 
+class _File(Kind):
+    """A file of MPI-IO. Its state is the position of this rank."""
+
+    levels = 1
+    has_attributes = False
+    has_hidden_state = is_given = True
+
+    def content(self, value: Any) -> int | None:
+        is_sequential = not value or value.amode & imported("mpi4py.MPI.MODE_SEQUENTIAL")
+        return None if is_sequential else int(value.Get_position())
+
+    def fill(self, value: Any, content: int | None) -> None:
+        if value and content is not None:
+            value.Seek(content)
+
+
 def _reduce_request(request: Any, is_state: bool) -> Reduced | None:
     _refuse_active(request)
     return None if request else (type(request), ())
@@ -32,8 +49,9 @@ def _reduce_request(request: Any, is_state: bool) -> Reduced | None:
 
 def _is_handle(cls: type) -> bool:
     names = {base.__name__ for base in cls.__mro__ if base.__module__ == "mpi4py.MPI"}
-    return not names.isdisjoint(("Comm", "Group", "Datatype", "Op", "Win", "File", "Info", "Errhandler", "Session"))
+    return not names.isdisjoint(("Comm", "Group", "Datatype", "Op", "Win", "Info", "Errhandler", "Session"))
 
 
 adapt_for_steps("mpi4py.MPI.Request", Adapter(_Request(), reduce=_reduce_request, is_given=True))
+adapt_for_steps("mpi4py.MPI.File", Adapter(_File(), is_given=True))
 adapt_for_steps(_is_handle, HANDLE)

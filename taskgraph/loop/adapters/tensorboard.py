@@ -1,13 +1,13 @@
-"""TensorBoard, for `taskgraph.steps`: a writer is made again, and the files of earlier ones end at the saved step."""
+"""TensorBoard, for `taskgraph.steps`: a writer that is made again goes on in the file of the first one."""
 
 from __future__ import annotations
 
-import gc
+import os
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from taskgraph.loop.state.adapter import OpenFile, adapt_for_steps, libraries
+from taskgraph.loop.state.adapter import OpenFile, adapt_for_steps, instances_of, libraries
 from taskgraph.loop.state.kinds import HANDLE
 from taskgraph.loop.state.origin import imported
 
@@ -17,11 +17,18 @@ def _flush(writer: Any) -> None:
         writer.flush()
 
 
+def _go_on_in(writer: Any, path: str, _: object) -> None:
+    file = writer._general_file_writer
+    if hasattr(file, "filename"):  # it opens the file for each event. That of TensorFlow has a descriptor
+        file.filename = os.fsencode(path)
+    writer._file_name, writer._logdir = path, os.path.dirname(path)
+
+
 def _event_files() -> Iterator[OpenFile]:
     cls = imported("tensorboard.summary.writer.event_file_writer.EventFileWriter")
-    for writer in [one for one in gc.get_objects() if type(one) is cls]:
+    for writer in instances_of(cls) if cls is not None else ():
         _flush(writer)
-        yield OpenFile(writer._file_name, partial(_flush, writer), is_log=True)
+        yield OpenFile(writer._file_name, partial(_flush, writer), is_log=True, reopen=partial(_go_on_in, writer))
 
 
 adapt_for_steps("torch.utils.tensorboard.SummaryWriter", HANDLE)

@@ -65,6 +65,8 @@ class TaskState(NamedTuple):
         If the function has returned and the job has checkpoints: the state at the end of its last loop, or None.
     files
         The files that a program with `taskgraph.steps` has opened for writing before its loop.
+    outputs
+        Where its other files are (`taskgraph.loop.steps.outputs.files.OutputMark`).
     """
 
     first_random: random_state.States
@@ -91,6 +93,7 @@ class TaskState(NamedTuple):
     origin: Mapping[str, Any] = {}
     at_end: TaskState | None = None
     files: Mapping[str, tuple[bytes | int, bool]] = {}
+    outputs: Any = None
 
     @property
     def nbytes(self) -> int:

@@ -6,6 +6,7 @@ Rule 2: an adapter is loaded when its library has been imported completely, and 
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 import types
@@ -127,11 +128,48 @@ class SharedMemory(Protocol):
 
 
 class OpenFile(NamedTuple):
-    """A file that a library holds open. `is_log`: it only grows, so it can be cut to an earlier size."""
+    """A file that a library holds open.
+
+    Attributes
+    ----------
+    flush
+        Completes the file for a boundary, and returns what `reopen` needs. A `UsageError` puts the boundary off.
+    is_log
+        Whether it only grows, so that it can be cut to an earlier size.
+    close, reopen
+        Called before and after the file goes back. The latter gets the path that the file had at the boundary, and
+        what `flush` has returned there.
+    needs_inode
+        Whether the library cannot let go of the file, so that its content has to go back in place.
+    """
 
     path: str
     flush: Callable[[], object]
     is_log: bool = False
+    close: Callable[[], object] | None = None
+    reopen: Callable[[str, Any], object] | None = None
+    needs_inode: bool = False
+
+
+def instances_of(cls: type) -> list[Any]:
+    """Return the objects of a class that is written in Python, and of its subclasses."""
+    classes = [cls]
+    for one in classes:
+        classes += type.__subclasses__(one)
+    return [one for one in gc.get_referrers(*classes) if type(one) in classes]
+
+
+class Tracker(Protocol):
+    """The run that a library such as a tracker of experiments has open."""
+
+    def current(self) -> str | None:
+        """Return the id of the run."""
+
+    def leave(self) -> None:
+        """Give up the run that the code before the loop has started again. Files go back after this."""
+
+    def resume(self, run: str) -> None:
+        """Go on in an earlier run."""
 
 
 Accessors = tuple[Callable[[], object], Callable[[Any], object]]
@@ -171,6 +209,8 @@ class Libraries:
         The methods that load shared objects.
     open_files
         Return the files that the library holds open for writing, for `taskgraph.steps`.
+    trackers
+        For `taskgraph.steps`, by a name that checkpoints contain.
     with_own_communicators
         Patterns for the errors that `taskgraph.run` has with objects which only `taskgraph.steps` can keep.
     """
@@ -193,6 +233,7 @@ class Libraries:
     pools: list[str] = field(default_factory=lambda: ["asyncio"])
     loaders: list[str] = field(default_factory=list)
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
+    trackers: dict[str, Tracker] = field(default_factory=dict)
     with_own_communicators: list[str] = field(default_factory=list)
 
 

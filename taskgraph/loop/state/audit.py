@@ -24,6 +24,7 @@ _overwritten: dict[str, None] = {}
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STAT = os.stat
+_WITH_OWN_FILES = "importlib", "taskgraph.backends", "taskgraph.runtime", "taskgraph.loop.steps.outputs"
 
 
 def files_read() -> list[str]:
@@ -71,7 +72,7 @@ def _note_read(path: object) -> None:
 def _note_overwritten(path: object) -> None:
     if len(_overwritten) < MOST_FILES and (place := _ordinary_file(path)) and place not in _overwritten:
         ours = (one for one in _callers(None) if one.startswith(("taskgraph.", "importlib")) and "sandbox" not in one)
-        if not next(ours, "").startswith(("importlib", "taskgraph.backends", "taskgraph.runtime")):
+        if not next(ours, "").startswith(_WITH_OWN_FILES):
             _overwritten[place] = None
 
 

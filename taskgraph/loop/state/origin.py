@@ -94,7 +94,7 @@ WITH_OWN_FILES = {"taskgraph", "multiprocessing", "logging", "importlib"}
 
 _BETWEEN = tuple(
     f"taskgraph.loop.{name}"
-    for name in ("state.", "adapters.", "steps.written_files", "run.sandbox.", "run.process.", "run.adapters.")
+    for name in ("state.", "adapters.", "steps.outputs.", "run.sandbox.", "run.process.", "run.adapters.")
 )
 """Our functions that the program calls in place of those of Python."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
-import logging
 import operator
 import sys
 import threading
@@ -25,21 +24,19 @@ from taskgraph.loop.state.zeros import Zeros
 from taskgraph.loop.steps.items import items_of
 from taskgraph.loop.steps.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.loop.steps.loop import Loop
+from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.variables import function_in
-from taskgraph.loop.steps.written_files import WrittenFiles
 from taskgraph.runtime.rank.exit import note_exit_status
 
 T = TypeVar("T")
-
-log = logging.getLogger(__name__)
 
 
 class _Process:
     """What this process has asked for. Its first loop starts the job."""
 
     def __init__(self) -> None:
-        self.files = WrittenFiles()
+        self.files = OutputFiles()
         self.session: Session | None = None
         self.options: Mapping[str, Any] = {}
         self.asked: tuple[tuple[str, str | None], bool] | None = None
@@ -69,15 +66,10 @@ class _Process:
                 f"tg.resuming() has looked for the job and the checkpoint {self.asked[0]}, and tg.steps has "
                 f"{(job.config.name, job.config.checkpoint)}: give both the same name= and checkpoint="
             )
+        self.files.configure(job.config)
         self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
             will_resume(job.config)
-            for file in [one for one in self.files.of_libraries if not one.is_log]:
-                log.warning(
-                    "%s stays open across steps, and taskgraph cannot restore it. After a failure the code before the "
-                    "loop runs again: open it with 'a' if tg.resuming() else 'w'",
-                    file.path,
-                )
         if job.config.check is not None:
             align_arrays(Zeros.ALL)
         begin_steps()
@@ -97,7 +89,9 @@ class _Process:
 
 
 _process = _Process()
+_process.files.listen()
 listeners.append(_process.files.hear)
+atexit.register(_process.files.leave_at_exit)
 atexit.register(_process.make_calls)
 
 
@@ -209,6 +203,7 @@ def resuming(**options: Any) -> bool:
     config = StepsJob(options, number_of_ranks()).config
     if _process.asked is None or _process.asked[0] != (config.name, config.checkpoint):
         _process.asked = (config.name, config.checkpoint), will_resume(config)
+        _process.files.ask(config, will_resume=_process.asked[1])
     return _process.asked[1]
 
 

@@ -25,6 +25,7 @@ from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.loop.steps.items import Items
+from taskgraph.loop.steps.outputs.relocation import relocate
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.variables import Variables
@@ -99,7 +100,7 @@ class Loop:
             del session.marks[self._place + 1 :]
             session.last = session.loops[0].count
             session.loops.remove(self)
-            session.files.is_listening = not session.loops
+            session.files.written.is_listening = not session.loops
 
     def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
         count, stride, counter = self.count, self._stride, self._session.meetings.counter
@@ -205,6 +206,12 @@ class Loop:
         return items
 
     def _restore(self, mark: Mark) -> None:
+        self._restore_values(mark)
+        assert self._session.saved is not None
+        if move := self._session.files.relocation(self._session.saved.outputs):
+            relocate(self._state.entries().values(), self._state.assign, move)
+
+    def _restore_values(self, mark: Mark) -> None:
         session, edit = self._session, self._session.edit
         began, fresh = Start.decode(mark.start).values or {}, Start.decode(self._start).values or {}
         steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)

@@ -11,7 +11,7 @@ import numpy as np
 import xxhash
 
 from taskgraph.backends.rank_status import RankStatusTable
-from taskgraph.errors import UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Rank
 from taskgraph.loop.steps.engine import Engine
 from taskgraph.protocol.departures import RULE, Counters
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _STEPS, _MEETINGS, _LEFT, _LEFT_AFTER, _FUNCTION, _LINE, _LAST_EXIT = range(len(Counters._fields))
 _DEATH_S = 30.0
+_LAST_S = 600.0
 _TEXT = 200
 
 
@@ -110,3 +111,18 @@ class Meetings:
         self._engine.wait(self._communicator.Iallgather(own.view(np.uint8), places.view(np.uint8)).Test)
         other = int(np.argmax(places != places[0]))
         raise UsageError(f"rank 0 is {places[0]}, and rank {other} is {places[other]}: {RULE}")
+
+
+def meet_after_job(ranks: int, place: str, number: int) -> int:
+    """Wait for all ranks when their job has ended, and return the largest of their numbers."""
+    if ranks == 1:
+        return number
+    from mpi4py import MPI
+
+    values, until = np.array([number]), time.monotonic() + _LAST_S
+    request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, values, MPI.MAX)
+    while not request.Test():
+        if time.monotonic() > until:
+            raise TaskgraphError(f"the other ranks have not come within {_LAST_S:.0f} s, {place}")
+        time.sleep(0.001)
+    return int(values[0])

@@ -26,10 +26,10 @@ from taskgraph.loop.state.packed import Large, Places
 from taskgraph.loop.steps.engine import Backup, Engine, JobOver
 from taskgraph.loop.steps.failure import ProgramFailed, fail
 from taskgraph.loop.steps.job import StepsJob
-from taskgraph.loop.steps.meetings import Meetings
+from taskgraph.loop.steps.meetings import Meetings, meet_after_job
+from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.watched import WatchedProgram
-from taskgraph.loop.steps.written_files import WrittenFiles
 from taskgraph.program.framework import LARGE_STATE, Stored
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.record.activity import counts_as
@@ -78,7 +78,7 @@ class Session:
         What the sampler knows of the program.
     """
 
-    def __init__(self, job: StepsJob, function: types.FunctionType, files: WrittenFiles) -> None:
+    def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
         self.job, self.files = job, files
         self.loops: list[RunningLoop] = []
         self.marks: list[Mark | None] = []
@@ -118,8 +118,9 @@ class Session:
         """Start the job, and find the state to resume from."""
         if self._provenance is not None:
             self._origin = self._provenance.describe(()) | {"in_flight_at_start": 0}
-        with self._in_engine():
+        with self._in_engine(may_call=True):
             self._engine.next_epoch()
+        self.files.start(self._meet_for_files, resumes=self.saved is not None)
         config = self.job.config
         self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
 
@@ -175,8 +176,8 @@ class Session:
             What was saved, if no call has been made since.
         """
         began, state, saved = time.monotonic(), None, None
-        self.files.flush_libraries()
         try:
+            self.files.flush()
             state = self._state_at(take())
         except UsageError as error:
             self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
@@ -189,13 +190,14 @@ class Session:
             if is_put_off_anywhere:  # until the next meeting, while the memory comes
                 return None
             if state is not None and not has_failed:
-                self._state = state
+                self._state = state._replace(outputs=self.files.advance(self._engine.epoch + 1))
                 self._next_epoch()
                 if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
                     self._next_epoch()
                 self._has_calls = self._has_calls and not is_end
                 self._state, saved = state.emptied(), None if has_calls else state.next_step
-        self._note_cost(time.monotonic() - began, is_warm=is_ready and state is not None and state.nbytes > LARGE_STATE)
+        cost_s = time.monotonic() - began + self.files.spent_s()
+        self._note_cost(cost_s, is_warm=is_ready and state is not None and state.nbytes > LARGE_STATE)
         return saved
 
     def _is_ready(self, state: TaskState) -> bool:
@@ -228,7 +230,8 @@ class Session:
             earlier_steps=self.steps_before,
             time=time.time_ns(),
             origin=self._origin | ({} if self._provenance is None else {"written": self._provenance.written()}),
-            files=self.files.take(),
+            files=self.files.contents(),
+            outputs=self.files.mark,
         )
 
     def note_end(self, mark: Mark | None) -> None:
@@ -240,13 +243,18 @@ class Session:
     def arrive(self) -> None:
         """Note that the program has reached the step of the saved state."""
         assert self.saved is not None
-        self.files.restore(self.saved.files, only_changed=self.edit is not None and self.edit.is_edited)
+        is_edited = self.edit is not None and self.edit.is_edited
+        self.files.restore(self.saved.outputs, self.saved.files, self._meet_for_files, is_edited=is_edited)
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
         self.watched.is_on_its_way_back = False
         if self.meetings.rank == 0:
             where = ", ".join(_where(loop.count) for loop in self.loops)
             print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
         self._warn_of_stale()
+
+    def _meet_for_files(self, place: str, number: int) -> int:
+        with self._in_engine():
+            return int(self.meetings.meet(place, number)[0])
 
     def _warn_of_stale(self) -> None:
         """Let the first rank that has stale values name them. A timer is stale on each of a thousand ranks."""
@@ -276,13 +284,18 @@ class Session:
             log.warning("%s", text)
 
     @contextmanager
-    def _in_engine(self) -> Iterator[None]:
-        """End the program if the job ends within this context."""
+    def _in_engine(self, *, may_call: bool = False) -> Iterator[None]:
+        """End the program if the job ends within this context. The calls of `on_commit` are made in it."""
         try:
-            yield
+            with self.files.committing(has_calls=may_call or self._has_calls):
+                yield
         except JobOver as over:
             if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
-                self.files.restore(self.saved.files, only_changed=False)
+                meet = partial(meet_after_job, self.job.config.num_tasks)
+                self.files.start(meet, resumes=True)
+                self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False)
+                self.files.finish()
+            self.files.leave()
             raise SystemExit(over.status) from None
 
     @property
@@ -302,16 +315,25 @@ class Session:
             return
         with suppress(JobOver, ProgramFailed, SystemExit):
             if status := status_of_program():
+                self.files.leave()
                 self._engine.call(partial(fail, self._engine, self.job.config, status))
             if self.saved is not None:
                 self._engine.call(partial(_raise, UsageError(_ENDED_EARLY)))
-            files = self.files.take()
+            with suppress(UsageError):
+                self.files.flush()
+            files = self.files.contents()
             self.meetings.meet("at the end of the program")
+            self._state = self._state._replace(outputs=self.files.advance(self._engine.epoch + 1))
             self._state = self._state._replace(
                 has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
             )
             self._engine.call(self._engine.ctx.shutdown)
-            self._engine.next_epoch()
+            try:
+                with self.files.committing(has_calls=self._has_calls):
+                    self._engine.next_epoch()
+            except JobOver as over:
+                if not over.status:
+                    self.files.finish()
 
     # ---- for the engine ----
 

@@ -262,8 +262,8 @@ def test_a_file_of_h5py_goes_on_if_the_program_asks_whether_it_resumes(tmp_path)
 
 @pytest.mark.soak
 @needs("h5py")
-def test_a_program_that_does_not_ask_is_told(tmp_path):
-    done = run(write(tmp_path, HDF5.replace("MODE", "'w'").replace("die_once()", "pass")))
+def test_without_outputs_a_program_that_does_not_ask_is_told(tmp_path):
+    done = run(write(tmp_path, HDF5.replace("MODE", "'w'").replace("die_once()", "pass")), outputs=0)
     assert re.search(r"\.h5 stays open across steps.*tg\.resuming", done.stderr), done
 
 

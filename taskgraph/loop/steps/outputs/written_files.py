@@ -1,6 +1,6 @@
-"""Keep the files that a program has opened for writing before its loop.
+"""Keep in each snapshot the small files that Python has opened for writing before the loop.
 
-After a failure that code runs again, and empties them. So their content is a part of the state.
+After a failure that code runs again, and empties them. A new pod or a local disk has no journal that could undo that.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ import os
 import stat
 import sys
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from taskgraph.loop.state.adapter import OpenFile, libraries, load_adapters, mark_as_scratch
+from taskgraph.loop.state.adapter import mark_as_scratch
 from taskgraph.loop.state.origin import frame_of_program, own_work
+from taskgraph.loop.steps.outputs.undo import Attic
 
 MOST_BYTES = 16 << 20
 """Of a larger file only the size is saved."""
@@ -32,24 +34,27 @@ _OPEN_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 
 
 class WrittenFiles:
-    """The files that Python has opened for writing outside of the loops.
+    """The files that Python has opened for writing outside of the loops, by their real paths.
 
     Attributes
     ----------
     is_listening
         Whether a file that is opened now belongs to them.
-    of_libraries
-        The files that libraries hold open.
+    emptied
+        Those that were open with ``"w"`` or ``"x"`` when a loop began.
     """
 
     def __init__(self) -> None:
         self.is_listening = True
-        self.of_libraries: list[OpenFile] = []
+        self.emptied: set[str] = set()
         self._opened: dict[str, None] = {}
         self._first: dict[str, tuple[int, int] | None] = {}  # size and time when the loop began; None: it has changed
         self._streams: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._too_large: set[str] = set()
         self._has_looked = False
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._first
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Note a file that the program opens for writing, given an audit event."""
@@ -58,19 +63,19 @@ class WrittenFiles:
             if is_path and len(self._opened) < MOST_FILES and frame_of_program() is not None:
                 self._opened[os.path.abspath(os.fsdecode(arguments[0]))] = None
 
-    def begin_loop(self) -> None:
-        """Add the files that were opened since the last loop. The first time, add all that are open."""
+    def begin_loop(self, logs: Iterable[str]) -> None:
+        """Add some logs, and the files that were opened since the last loop. The first time, add all that are open."""
         self.is_listening = False
+        with own_work():
+            opened = dict.fromkeys(map(os.path.realpath, [*self._opened, *logs]))
         if self._opened or not self._has_looked:
             for stream, path in _open_for_writing():
-                if path in self._opened or not self._has_looked:
-                    self._streams[stream], self._opened[path] = path, None
+                if path in opened or not self._has_looked:
+                    self._streams[stream], opened[path] = path, None
+                    self.emptied.update([path] if str(getattr(stream, "mode", ""))[:1] in ("w", "x") else [])
                     mark_as_scratch(stream)
-        load_adapters()
-        self.of_libraries = [one for find in libraries.open_files for one in find()]
-        self._opened.update((os.path.abspath(one.path), None) for one in self.of_libraries if one.is_log)
         self.flush()
-        for path in self._opened:
+        for path in opened:
             if (status := _status(path)) is not None:
                 self._first.setdefault(path, status)
         self._opened.clear()
@@ -82,24 +87,19 @@ class WrittenFiles:
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
 
-    def flush_libraries(self) -> None:
-        """Do the same for the files of libraries. All ranks call this, since they may have opened one together."""
-        for file in self.of_libraries:
-            file.flush()
-
-    def take(self) -> Contents:
-        """Return what the files contain now."""
-        self.flush()
+    def take(self, is_wanted: Callable[[str], bool], has_journal: Callable[[str], bool]) -> Contents:
+        """Return what some of the files contain now."""
         found: dict[str, tuple[bytes | int, bool]] = {}
         for path, first in self._first.items():
-            if (status := _status(path)) is None:
+            if not is_wanted(path) or (status := _status(path)) is None:
                 continue
             if status[0] <= MOST_BYTES:
                 with own_work(), suppress(OSError), open(path, "rb") as file:
                     found[path] = file.read(), status != first
             elif status != first:
                 found[path] = status[0], True
-                self._warn_of_size(path)
+                if not has_journal(path):
+                    self._warn_of_size(path)
         return found
 
     def _warn_of_size(self, path: str) -> None:
@@ -112,27 +112,40 @@ class WrittenFiles:
                 MOST_BYTES >> 20,
             )
 
-    def restore(self, contents: Contents, *, only_changed: bool) -> None:
-        """Give the files a content that `take` has returned. With `only_changed`, others stay as they are now."""
-        self.flush()
-        for path, (content, is_changed) in contents.items():
-            if (is_changed or not only_changed) and os.path.isfile(path):
-                with own_work():
-                    _write(path, content)
-                self._first[path] = None if is_changed else _status(path)
-                for stream in [one for one, name in self._streams.items() if name == path and not one.closed]:
+    def restore(self, path: str, content: bytes | int, attic: Attic) -> None:
+        """Give a file a content that `take` has returned."""
+        file = Path(path)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+        size = file.stat().st_size
+        with file.open("r+b") as stream:
+            if isinstance(content, bytes):
+                same = len(content) if content.startswith(stream.read(len(content))) else 0
+                attic.keep(file, same, size)
+                stream.seek(0)
+                stream.write(content)
+                stream.truncate()
+            elif size >= content:
+                attic.keep(file, content, size)
+                stream.truncate(content)
+            else:
+                log.warning("%s had %d bytes, which the code before the loop has removed", path, content)
+
+    def go_on(self, changed: Iterable[str], offsets: Mapping[int, int]) -> None:
+        """Note that the loop of an earlier run has changed some files, and where some descriptors are now."""
+        self._first |= dict.fromkeys(changed)
+        for stream in [one for one in self._streams if not one.closed and type(_raw(one)) is io.FileIO]:
+            with suppress(OSError):  # it may have no position, as a pipe
+                if stream.fileno() in offsets:
+                    stream.seek(0, os.SEEK_END)  # a seek within the buffer would trust what it has read
+                    stream.seek(offsets[stream.fileno()])
+                elif self._first.get(self._streams[stream], ()) is None:
                     stream.seek(0, os.SEEK_END)
 
 
-def _write(path: str, content: bytes | int) -> None:
-    with open(path, "r+b") as file:
-        if isinstance(content, bytes):
-            file.write(content)
-            file.truncate()
-        elif os.path.getsize(path) >= content:
-            file.truncate(content)
-        else:
-            log.warning("%s had %d bytes, which the code before the loop has removed", path, content)
+def _raw(stream: Any) -> Any:
+    binary = getattr(stream, "buffer", stream)
+    return getattr(binary, "raw", binary)
 
 
 def _status(path: str) -> tuple[int, int] | None:
@@ -149,6 +162,7 @@ def _open_for_writing() -> Iterator[tuple[Any, str]]:
     found = [one for one in gc.get_objects() if type(one) in _OPEN_FILES]
     for stream in sorted(found, key=lambda one: _OPEN_FILES.index(type(one))):
         with suppress(AttributeError, OSError, ValueError):
-            has_path = not stream.closed and stream.writable() and isinstance(stream.name, str | os.PathLike)
-            if has_path and os.path.samestat(os.fstat(stream.fileno()), os.stat(stream.name)):
-                yield stream, os.path.abspath(stream.name)
+            if not stream.closed and stream.writable() and not isinstance(getattr(stream, "name", ""), int):
+                path = os.readlink(f"/proc/self/fd/{stream.fileno()}")
+                if os.path.samestat(os.fstat(stream.fileno()), os.stat(path)):
+                    yield stream, path

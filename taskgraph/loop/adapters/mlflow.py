@@ -1,0 +1,53 @@
+"""MLflow, for `taskgraph.steps`: a resumed job goes on in its first run, and logs no point of it twice."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from taskgraph.loop.state.adapter import adapt_for_steps, libraries
+from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.origin import imported
+
+
+class _ActiveRun:
+    def current(self) -> str | None:
+        run = imported("mlflow").active_run()
+        return None if run is None else str(run.info.run_id)
+
+    def leave(self) -> None:
+        if (run := self.current()) is not None:
+            imported("mlflow").end_run("KILLED")
+            imported("mlflow").delete_run(run)
+
+    def resume(self, run: str) -> None:
+        mlflow = imported("mlflow")
+        if self.current() != run:
+            mlflow.start_run(run_id=run)
+        _leave_out_repeats(mlflow.tracking._get_store(), run)
+
+
+def _leave_out_repeats(store: Any, run: str) -> None:
+    """Let a store skip the points that it has already. Those of a server cannot be taken back."""
+    log_metric, log_batch = store.log_metric, store.log_batch
+
+    @cache
+    def logged(key: str) -> set[int]:
+        steps = {point.step for point in store.get_metric_history(run, key)}
+        return steps if steps != {0} else set()  # a program that gives no steps has each point at 0
+
+    def is_new(run_id: str, point: Any) -> bool:
+        return run_id != run or point.step not in logged(point.key)
+
+    def log_new_metric(run_id: str, metric: Any) -> None:
+        if is_new(run_id, metric):
+            log_metric(run_id, metric)
+
+    def log_new_batch(run_id: str, metrics: Any, params: Any, tags: Any) -> None:
+        log_batch(run_id, [point for point in metrics if is_new(run_id, point)], params, tags)
+
+    store.log_metric, store.log_batch = log_new_metric, log_new_batch
+
+
+adapt_for_steps("mlflow.tracking.client.MlflowClient", HANDLE)
+libraries.trackers["mlflow"] = _ActiveRun()
