@@ -7,6 +7,8 @@
     │   ├── GraphError          the processors and channels of the tasks do not fit together
     │   ├── CannotPickle        a value cannot be pickled or unpickled
     │   └── MpiMismatch         the extension and mpi4py were built for different MPI libraries
+    ├── Interrupted             a timeout or the like has ended a rank: launch the job again
+    │   └── DeviceFailed        a GPU has failed: if it fails again, do without its host
     ├── CoordinatorError        etcd refused a request, or lost its data
     │   ├── CoordinatorUnreachable
     │   │   └── CoordinatorFull     etcd answers, but accepts no writes
@@ -79,6 +81,18 @@ class MpiMismatch(UsageError):
 
 class TransportError(TaskgraphError):
     """MPI could not carry a message. Without ULFM, some networks report the death of the other rank in this way."""
+
+
+class Interrupted(TaskgraphError):
+    """A rank cannot go on, through no fault of the program: another launch may."""
+
+    def __init__(self, error: BaseException) -> None:
+        first_line = str(error).strip().partition("\n")[0]
+        super().__init__(f"{type(error).__name__}: {first_line}")
+
+
+class DeviceFailed(Interrupted):
+    """A device of this host has failed, such as a GPU."""
 
 
 class CoordinatorError(TaskgraphError):

@@ -183,20 +183,24 @@ def test_only_one_part_of_loop_reads_bytecode():
     assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
 
 
-ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*.py")}
+ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*")}
 
 
 def test_only_its_adapter_names_a_library():
     names = re.compile(
         rf"\b({'|'.join(ADAPTERS - {'mpi4py', *sys.stdlib_module_names})}|pytorch|pyplot|param_groups)\b", re.IGNORECASE
     )
-    others = [path for path in (PACKAGE / "loop").rglob("*.py") if path.parent.name != "adapters"]
+    others = [path for path in (PACKAGE / "loop").rglob("*.py") if "adapters" not in path.parts]
     others = [path for path in others if path.name not in ("api.py", "job.py")]  # they tell users of libraries
     assert not [f"{path.name}: {name}" for path in others for name in names.findall(path.read_text(encoding="utf-8"))]
 
 
 def test_no_module_imports_an_adapter():
-    assert not [one for others in imports().values() for one in others if ".adapters." in one]
+    def adapter(module: str) -> str:
+        return module.partition(".adapters.")[2].partition(".")[0]
+
+    pairs = [(module, one) for module, others in imports().items() for one in others]
+    assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module))]
 
 
 def test_each_library_on_the_page_has_an_adapter():

@@ -179,6 +179,11 @@ cdef class Blocks:
         self.length[part] = nbytes
         return 0
 
+    def places(self, lengths):
+        """Return the memory for parts of these lengths. `write` takes a part that is in its place without a copy."""
+        self.set_lengths(lengths)
+        return self.contents()
+
     def write(self, parts, Blocks base, uint64_t version):
         """Write a snapshot to the slot. Afterwards `changes` returns the blocks that differ from the base.
 
@@ -222,7 +227,10 @@ cdef class Blocks:
             if self.in_base(base, part, i, n) and memcmp(source + at, base.origin + base.starts[part] + at, n) == 0:
                 self.keep(base, part, i, n, version)
             else:
-                self.hashes[number] = copy_and_hash(target + at, source + at, n, self.stream)
+                if source == target:
+                    self.hashes[number] = hash_bytes(source + at, n)
+                else:
+                    self.hashes[number] = copy_and_hash(target + at, source + at, n, self.stream)
                 self.versions[number] = version
                 self.changed[number] = True
 

@@ -12,6 +12,8 @@ node for each variable:
 ``{"array": 3, "offset": 0, ...}``          an array within one of `Summary.parts`, with ``"dtype"``, ``"shape"`` and
                                             ``"strides"``. ``"type"`` says what it was: ``"array"``, ``"tensor"`` (whose
                                             dtype is ``"element"``), ``"scalar"``, ``"list"`` or ``"bytes"``
+``{"array": 3, ..., "whole": {...}}``       a shard of an array with this ``"shape"``: its ``"indices"`` in each
+                                            dimension, and the ``"tasks"`` that have the others, under ``"path"``
 ``{"same": "model.w"}``                     the object that has this path
 ``{"absent": "why", "type": "KDTree"}``     a value that only the program can read, or that is not stored
 =========================================== ===========================================================================
@@ -21,7 +23,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeAlias
 
@@ -138,6 +140,25 @@ def _with_tuples(described: Any) -> Any:
     ]
 
 
+def ranges_of(numbers: Sequence[int]) -> list[tuple[int, int, int]]:
+    """Return distinct numbers as the arguments of few calls of `range`. `numbers_in` reverses this."""
+    found: list[tuple[int, int, int]] = []
+    for number in numbers:
+        start, stop, step = found[-1] if found else (0, 0, 0)
+        if found and stop == start + step:  # the second number of a range gives its step
+            step, stop = number - start, number
+        if found and number == stop:
+            found[-1] = start, number + step, step
+        else:
+            found.append((number, number + 1, 1))
+    return found
+
+
+def numbers_in(ranges: Iterable[Sequence[int]]) -> list[int]:
+    """Return the numbers of some ranges, given by their arguments."""
+    return [number for arguments in ranges for number in range(*arguments)]
+
+
 def bytes_of(node: Node) -> int:
     """Return the size of an array; 0 for any other node."""
     return dtype_of(node["dtype"]).itemsize * math.prod(node["shape"]) if form_of(node) == "array" else 0
@@ -147,7 +168,8 @@ def describe(node: Node) -> str:
     """Return a few words about a node that contains no others."""
     match form_of(node):
         case "array":
-            return f"{node['type']} {node.get('element') or dtype_of(node['dtype'])} {tuple(node['shape'])}"
+            whole = f" of {tuple(node['whole']['shape'])}" if "whole" in node else ""
+            return f"{node['type']} {node.get('element') or dtype_of(node['dtype'])} {tuple(node['shape'])}{whole}"
         case "same":
             return f"the same as {node['same']}"
         case "absent":

@@ -27,6 +27,7 @@ from taskgraph.backends.slot_space import check_space, claim_space, claim_space_
 from taskgraph.backends.slots import SlotDir, owner_is_gone
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.program.framework import LARGE_STATE
 
 _PAGE = 4096
@@ -55,13 +56,17 @@ class OwnSlot:
         """Whether one of its `readers` lives."""
         return any(reader() is not None for reader in self.readers)
 
-    def show(self, arrays: Sequence[NDArray[Any]], memories: Iterable[memoryview]) -> list[NDArray[Any]]:
+    def show(self, arrays: Sequence[NDArray[Any] | DeviceMemory], memories: Iterable[memoryview]) -> list[NDArray[Any]]:
         """Return arrays of the same forms as some contiguous ones, each at the start of a piece of this slot."""
-        orders: list[Any] = ["C" if array.flags.c_contiguous else "F" for array in arrays]
-        pieces = zip(arrays, memories, orders, strict=True)
-        shown = [np.ndarray(array.shape, array.dtype, memory, order=order) for array, memory, order in pieces]
+        shown = [_like(array, memory) for array, memory in zip(arrays, memories, strict=True)]
         self.readers = list(map(weakref.ref, shown))
         return shown
+
+
+def _like(array: NDArray[Any] | DeviceMemory, memory: memoryview) -> NDArray[Any]:
+    if isinstance(array, DeviceMemory):
+        return np.ndarray(array.nbytes, np.uint8, memory)
+    return np.ndarray(array.shape, array.dtype, memory, order="C" if array.flags.c_contiguous else "F")
 
 
 class _Coming(NamedTuple):
@@ -266,7 +271,7 @@ class SlotPool:
         self.own[index] = OwnSlot(Blocks(self._slots.files.map(memory), *memory[1:], self._block, ()), warm)
         self._table.settle(index)
 
-    def copy(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
+    def copy(self, arrays: Sequence[NDArray[Any] | DeviceMemory]) -> list[NDArray[Any]] | None:
         """Return copies of contiguous arrays in a slot that is free now, or None. It is free again when they end."""
         if self._coming is not None:
             self._finish(self._coming)
@@ -279,7 +284,10 @@ class SlotPool:
         mapped = memoryview(self._slots.files.map(memory))[memory.start :]
         copies = self.own[index].show(arrays, (mapped[start:] for start in starts[:-1]))
         for copy, array in zip(copies, arrays, strict=True):
-            copy[...] = array
+            if isinstance(array, DeviceMemory):
+                array.read_into(copy)
+            else:
+                copy[...] = array
         return copies
 
     def note_parts(self, index: int, parts: Sequence[object]) -> None:

@@ -17,6 +17,7 @@ from taskgraph.backends.slot_file import BLOCK, Form, Part, StoredSnapshot
 from taskgraph.backends.slot_pool import SlotPool
 from taskgraph.backends.slots import Refusal, SlotDir
 from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.program.device_memory import DeviceMemory
 
 _Fill: TypeAlias = Callable[[Blocks, Blocks | None], bool]
 
@@ -73,7 +74,7 @@ class SnapshotWriter:
         self,
         boundary: Epoch,
         generation: Generation,
-        parts: Sequence[Part],
+        parts: Sequence[Part | DeviceMemory],
         *,
         note: int = -1,
         base: StoredSnapshot | None = None,
@@ -102,7 +103,7 @@ class SnapshotWriter:
         UsageError
             Byte strings have grown, and there is not enough space.
         """
-        lengths = tuple([part.nbytes if isinstance(part, np.ndarray | memoryview) else len(part) for part in parts])
+        lengths = tuple([len(part) if isinstance(part, bytes | bytearray) else part.nbytes for part in parts])
         if not self.form.accepts(lengths):
             raise ValueError(
                 f"task {self.task} protects arrays of {self.form.sizes} bytes, but the parts have {lengths}"
@@ -111,7 +112,7 @@ class SnapshotWriter:
         self._catch_up()
 
         def fill(blocks: Blocks, old: Blocks | None) -> bool:
-            blocks.write(parts, old, self._version)
+            blocks.write(_fetched(parts, blocks, lengths), old, self._version)
             trace.reached("snapshot.middle")
             return True
 
@@ -284,3 +285,14 @@ class SnapshotWriter:
         """Release the slots. Complete snapshots stay until a commit frees them; all other memory is freed now."""
         self.writer.forget()
         self.pool.close()
+
+
+def _fetched(parts: Sequence[Any], blocks: Blocks, lengths: Sequence[int]) -> Sequence[Part]:
+    """Copy the parts that lie on devices straight to their places in a slot. Return the parts with these places."""
+    if not any(isinstance(part, DeviceMemory) for part in parts):
+        return parts
+    places = blocks.places(lengths)
+    for part, place in zip(parts, places, strict=True):
+        if isinstance(part, DeviceMemory):
+            part.read_into(np.frombuffer(place, np.uint8))
+    return [place if isinstance(part, DeviceMemory) else part for part, place in zip(parts, places, strict=True)]

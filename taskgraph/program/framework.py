@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.program.device_memory import DeviceMemory
 
 Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
@@ -82,7 +83,7 @@ class SavedParts:
     have written. Before these are read, `expect` gets their size. The engine sets `memory`.
     """
 
-    save: Callable[[], Sequence[NDArray[Any] | bytes]]
+    save: Callable[[], Sequence[NDArray[Any] | bytes | DeviceMemory]]
     load: Callable[[Sequence[Stored], bool], None]
     expect: Callable[[int], None] = lambda nbytes: None
     memory: SnapshotMemory = field(default_factory=_NoSnapshots)

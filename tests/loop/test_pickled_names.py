@@ -14,7 +14,8 @@ import pytest
 from taskgraph.program.pickled_names import TABLE, Unpickler, find, reduce_ours
 from tests.released import samples
 
-NAMES = [name for name, place, _ in TABLE if find_spec("torch") or "torch" not in place]
+MISSING = [library for library in ("torch", "jax", "cupy") if not find_spec(library)]
+NAMES = [name for name, place, _ in TABLE if not any(f".{library}." in place for library in MISSING)]
 
 
 def of_format_2(place: str) -> object:

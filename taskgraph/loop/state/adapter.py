@@ -11,8 +11,9 @@ import re
 import sys
 import types
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from importlib import metadata
 from pkgutil import iter_modules, resolve_name
@@ -22,6 +23,7 @@ from numpy.typing import NDArray
 
 from taskgraph._native.per_type import PerType, forget_all
 from taskgraph.errors import UsageError
+from taskgraph.loop.state.after_import import after_import
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.origin import imported, own_work
 
@@ -54,6 +56,8 @@ class Adapter(NamedTuple):
         For a tensor: returns copies of its numbers.
     source
         For a compiled function that keeps the first values of its global variables: returns the function of Python.
+    lacks_position
+        For an iterable with a `state_dict`: returns why a loop cannot resume from that, or None if it can.
     is_whole
         Whether it is pickled with all that it refers to, and not compared after a restart.
     by_attributes
@@ -74,6 +78,7 @@ class Adapter(NamedTuple):
     growth: Callable[[Any], int] | None = None
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
     source: Callable[[Any], types.FunctionType | None] | None = None
+    lacks_position: Callable[[Any], str | None] | None = None
     is_whole: bool = False
     by_attributes: bool = False
     is_constant: bool = False
@@ -125,6 +130,25 @@ class SharedMemory(Protocol):
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
         """Return how to make a tensor or an array again. None: it is something else."""
+
+
+class Cursor(Protocol):
+    """Saves where a loop over `taskgraph.steps` is in an iterable of a library, so that a resume draws no item again."""
+
+    def place(self, items: Iterator[Any]) -> bytes:
+        """Return where the iterator of the loop is."""
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any] | None:
+        """Return an iterator at a place. None: the items have to be drawn again, and the user has been told."""
+
+
+class Fault(Enum):
+    """What has failed when a library raises an exception, if it is not the program. The surest comes first."""
+
+    DEVICE = auto()
+    """A device of this host."""
+    UNKNOWN = auto()
+    """Something that names no host, as after a timeout."""
 
 
 class OpenFile(NamedTuple):
@@ -213,6 +237,12 @@ class Libraries:
         For `taskgraph.steps`, by a name that checkpoints contain.
     with_own_communicators
         Patterns for the errors that `taskgraph.run` has with objects which only `taskgraph.steps` can keep.
+    cursors
+        Return a `Cursor` for the iterable of a loop that is about to begin, or None.
+    faults
+        Return what has failed, given an exception. None: the program, for all that the library knows.
+    uses_devices
+        Return whether this process computes on devices, which ranks cannot share.
     """
 
     globals: dict[str, Any] = field(default_factory=dict)
@@ -235,6 +265,9 @@ class Libraries:
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
     trackers: dict[str, Tracker] = field(default_factory=dict)
     with_own_communicators: list[str] = field(default_factory=list)
+    cursors: list[Callable[[Iterable[Any]], Cursor | None]] = field(default_factory=list)
+    faults: list[Callable[[BaseException], Fault | None]] = field(default_factory=list)
+    uses_devices: list[Callable[[], bool]] = field(default_factory=list)
 
 
 libraries = Libraries()
@@ -369,6 +402,11 @@ def offer_package(name: str, path: Iterable[str]) -> None:
     """Offer each module of a package for the library that has its name."""
     for module in iter_modules(path):
         offer(module.name, f"{name}.{module.name}")
+
+
+def load_with(library: str) -> None:
+    """Load our adapter of a library as soon as that is imported, and not only when an object needs it."""
+    after_import(library, partial(_load, *next(one for one in _offers if one[0] == library)))
 
 
 def load_adapters() -> None:

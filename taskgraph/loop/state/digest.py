@@ -66,7 +66,7 @@ def fingerprint(
         if isinstance(value, np.ndarray) and not kind.is_given:
             content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
             found[path] = content if value.base is None else content ^ offset_of(value)
-        elif arrays is not None and kind.is_tensor and path not in hashed and _is_long(value):
+        elif arrays is not None and kind.is_tensor and path not in hashed and _is_costly(value, kind):
             found[path] = 0
         elif arrays is not None or not kind.has_hidden_state:
             found[path] = _checksum_of(value, kind, shared)
@@ -77,9 +77,9 @@ def fingerprint(
     return found
 
 
-def _is_long(tensor: Any) -> bool:
+def _is_costly(tensor: Any, kind: Kind) -> bool:
     size = adapter_of(type(tensor)).size
-    return size is not None and size(tensor) >= _LONG
+    return (size is not None and size(tensor) >= _LONG) or kind.is_on_device(tensor)
 
 
 def checksum_of_content(value: Any, kind: Kind) -> int:

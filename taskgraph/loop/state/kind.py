@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 from numpy.typing import NDArray
 
 Parts = Iterable[tuple[str, object]]
@@ -45,6 +46,36 @@ class Memory(NamedTuple):
     type: str = "array"
     element: str = ""
     whole: NDArray[Any] | None = None
+
+
+class DevicePlace(NamedTuple):
+    """Where the numbers of an object lie on a device: the key of their allocation, and their form there, in bytes."""
+
+    key: tuple[str, int]
+    offset: int
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    type: str = "array"
+    element: str = ""
+
+
+class Shard(NamedTuple):
+    """The part that this rank has of a distributed array.
+
+    Attributes
+    ----------
+    local, shape
+        The array of this rank, and the shape of the whole.
+    indices, ranks
+        The indices of `local` in each dimension of the whole, and the ranks that have the whole together. Each is a
+        list of the arguments of `range`.
+    """
+
+    local: object
+    shape: tuple[int, ...]
+    indices: Sequence[Sequence[tuple[int, int, int]]]
+    ranks: Sequence[tuple[int, int, int]]
 
 
 class Kind:
@@ -107,6 +138,18 @@ class Kind:
 
     def memory(self, value: Any) -> Memory | None:
         """Return the numbers of an object that is an array of some sort, or None."""
+        return None
+
+    def is_on_device(self, value: Any) -> bool:
+        """Return whether the numbers of an object lie on a device. A boundary does not read them for a checksum."""
+        return False
+
+    def place_on_device(self, value: Any) -> DevicePlace | None:
+        """Return where on a device the numbers of an object lie, or None."""
+        return None
+
+    def shard(self, value: Any) -> Shard | None:
+        """Return which part of a distributed array an object has, or None."""
         return None
 
     def check(self, path: str, value: Any) -> None:

@@ -12,9 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.loop.state.views import address_of, base_of, memory_of
+from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.program.framework import Stored
 
-Large: TypeAlias = "NDArray[Any] | bytes"
+Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
 
 LARGE = 4096
 """From this number of bytes on, a value is stored apart from the pickle."""
@@ -42,17 +43,17 @@ class Packed(NamedTuple):
         """The size of the pickle and of the large values."""
         return len(self.pickled) + sum(len(one) if isinstance(one, bytes) else one.nbytes for one in self.large)
 
-    def frozen(self, copy: Callable[[list[NDArray[Any]]], list[NDArray[Any]] | None] | None = None) -> Packed:
+    def frozen(self, copy: Callable[[list[Any]], list[NDArray[Any]] | None] | None = None) -> Packed:
         """Return a copy that stays the same when the program changes its arrays. `copy` may copy all of them."""
-        arrays = [one for one in self.large if isinstance(one, np.ndarray)]
+        arrays = [one for one in self.large if not isinstance(one, bytes)]
         copies = iter((copy and copy(arrays)) or [one.copy(order="K") for one in arrays])
-        return self._replace(large=tuple(next(copies) if isinstance(one, np.ndarray) else one for one in self.large))
+        return self._replace(large=tuple(one if isinstance(one, bytes) else next(copies) for one in self.large))
 
 
 class ArrayContent(NamedTuple):
     """Stands for an array whose reader copies it at once. So it is read as a view of the snapshot."""
 
-    array: NDArray[Any]
+    array: NDArray[Any] | DeviceMemory
 
 
 def is_large(value: object) -> bool:
@@ -100,6 +101,8 @@ class Places:
 
 def _memory(value: Large) -> tuple[int, int]:
     """Return address and size of a value."""
+    if isinstance(value, DeviceMemory):
+        return value.address, value.nbytes
     return (address_of(value), value.nbytes) if isinstance(value, np.ndarray) else (id(value), len(value))
 
 

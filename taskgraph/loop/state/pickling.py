@@ -33,6 +33,7 @@ from taskgraph.loop.cpython.sets import fill_set, layout_of
 from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.loop.state.attributes import array_attributes
 from taskgraph.loop.state.constants import reduce_constant
+from taskgraph.loop.state.devices import AllocationOf
 from taskgraph.loop.state.dict_views import reduce_dict_view
 from taskgraph.loop.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.loop.state.generators import reduce_generator
@@ -42,6 +43,7 @@ from taskgraph.loop.state.packed import ArrayContent, Large, Packed, from_parts,
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.loop.state.walk import TEACH_HOLDER, Unkeepable
 from taskgraph.loop.state.whole import fill_whole, reduce_plain, reduce_whole
+from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.program.framework import Stored
 from taskgraph.program.pickled_names import Unpickler, reduce_ours
 from taskgraph.program.pickled_names import find as find_ours
@@ -246,6 +248,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             self.large.append(value)
         if isinstance(value, bytes):
             return ("bytes", index)
+        if isinstance(value, DeviceMemory):
+            return ("array", index, np.dtype(np.uint8), (value.nbytes,), "C")
         return ("array", index, value.dtype, value.shape, "C" if value.flags.c_contiguous else "F")
 
     def reducer_override(self, value: Any) -> Any:
@@ -326,6 +330,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
 
 _SPECIAL: Any = type, weakref.ref, *weakref.ProxyTypes, futures.Future, BaseException, np.ndarray, io.IOBase, CSV_READER
+_SPECIAL += (AllocationOf,)
 
 
 @PerType
@@ -551,6 +556,8 @@ class StateUnpickler(Unpickler):
                 return made
             case ("nan", number):  # containers find it only by its identity
                 return self._made.setdefault(number, float("nan"))
+            case ("content", index, *_) if isinstance(self._large[index], DeviceMemory):
+                return self._large[index]
             case ("content", index, dtype, shape, order):
                 return np.ndarray(shape, dtype, self._large[index], order=order)
             case (_, index, *form):

@@ -14,6 +14,7 @@ from weakref import ProxyTypes
 
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
+from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_values import Node, label_of
@@ -23,6 +24,7 @@ from taskgraph.loop.state.entries import is_ours
 from taskgraph.loop.state.kind import Memory
 from taskgraph.loop.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
 from taskgraph.loop.state.packed import LARGE, Large, Packed
+from taskgraph.program.device_memory import DeviceMemory
 
 MOST_NODES = 20_000
 """A variable gets at most so many nodes. What lies deeper is left to the program."""
@@ -59,7 +61,10 @@ class _Table:
 
     def __init__(self, large: tuple[Large, ...]) -> None:
         self._num_large = len(large)
-        arrays = {at: _bytes_in(one) for at, one in enumerate(large)}
+        arrays = {at: _bytes_in(one) for at, one in enumerate(large) if not isinstance(one, DeviceMemory)}
+        self._on_devices = {
+            (one.device, one.address): at for at, one in enumerate(large) if isinstance(one, DeviceMemory)
+        }
         self._bounds = sorted((*byte_bounds(one), at) for at, one in arrays.items())
         self._by_ends: dict[tuple[int, bytes], list[tuple[int, NDArray[Any]]]] = collections.defaultdict(list)
         for at, one in arrays.items():
@@ -107,6 +112,13 @@ class _Table:
         kind = kind_of(value)
         if kind is not None and (memory := kind.memory(value)) is not None:
             return self._array(memory)
+        if kind is not None and (place := kind.place_on_device(value)) is not None:
+            node = {"array": self._on_devices[place.key], "offset": place.offset, "dtype": dtype_to_descr(place.dtype)}
+            return node | {"shape": place.shape, "strides": place.strides, "type": place.type, "element": place.element}
+        if kind is not None and (shard := kind.shard(value)) is not None:
+            node = self._object(path, shard.local)
+            node["whole"] = {"path": path, "shape": shard.shape, "indices": shard.indices, "tasks": shard.ranks}
+            return node
         if kind is SCRATCH:
             return {"absent": _SCRATCH, "type": type(value).__name__}
         named_state = adapter_of(type(value)).named_state
@@ -169,7 +181,7 @@ class _Table:
             return {"absent": _UNCHANGED, "type": f"{memory.type} {array.dtype} {array.shape}"}
         if place is None:
             array = np.asarray(array, order="C")
-        node: Node = {"array": None, "offset": 0, "dtype": np.lib.format.dtype_to_descr(array.dtype)}
+        node: Node = {"array": None, "offset": 0, "dtype": dtype_to_descr(array.dtype)}
         node |= {"shape": array.shape, "strides": array.strides, "type": memory.type, "element": memory.element}
         if place is not None:
             node["array"], node["offset"] = place
@@ -198,7 +210,7 @@ class _Table:
         return None
 
 
-def _bytes_in(value: Large) -> NDArray[np.uint8]:
+def _bytes_in(value: NDArray[Any] | bytes) -> NDArray[np.uint8]:
     return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value.ravel(order="K").view(np.uint8)
 
 

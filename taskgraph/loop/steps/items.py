@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, cast
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.state import random_state
+from taskgraph.loop.state.adapter import Cursor, adapter_of, libraries
 from taskgraph.loop.state.attributes import ATOMS
 from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kind import Kind
@@ -127,10 +129,62 @@ class _Stateful(Items):
         return iter(self._source)
 
 
+class _WithCursor(Items):
+    """Items whose place an adapter saves. If it cannot, they are drawn again."""
+
+    def __init__(self, source: Iterable[Any], cursor: Cursor) -> None:
+        super().__init__(source)
+        self._cursor = cursor
+        self._items: Iterator[Any] | None = None
+
+    def begin(self) -> Iterator[Any]:
+        self._items = super().begin()
+        return self._items
+
+    def place(self) -> bytes:
+        return b"" if self._items is None else _OF_CURSOR + dumps((super().place(), self._cursor.place(self._items)))
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        if place.startswith(_OF_CURSOR):  # else an earlier release has saved it
+            place, of_cursor = loads(place.removeprefix(_OF_CURSOR))
+            self._start, self._items = place, self._cursor.resume(step, of_cursor)
+        if self._items is None:
+            self._items = super().resume(step, place)
+        return self._items
+
+
+_OF_CURSOR = b"cursor "
+
+
+class _Redrawn(Items):
+    """Items of an object whose `state_dict` lacks their position."""
+
+    def __init__(self, source: Iterable[Any], why: str) -> None:
+        super().__init__(source)
+        self._why = why
+
+    def resume(self, step: int, place: bytes) -> Iterator[Any]:
+        if not isinstance(loads(place), tuple):  # an earlier release has saved the state
+            return _Stateful(self._source).resume(step, place)
+        if step:
+            print(f"taskgraph: the loop draws {step} items again, because {self._why}", file=sys.stderr, flush=True)
+        return super().resume(step, place)
+
+
+def _of_adapter(source: Iterable[Any]) -> Items | None:
+    lacks_position = adapter_of(type(source)).lacks_position
+    for cursor in filter(None, (cursor_for(source) for cursor_for in libraries.cursors)):
+        return _WithCursor(source, cursor)
+    why = lacks_position and lacks_position(source)
+    return _Redrawn(source, why) if why else None
+
+
 def items_of(source: Iterable[Any] | None) -> Items:
     """Return the items for a run of a loop. None: all numbers from 0 on."""
     if source is None or type(source) in (list, tuple):
         return _Listed(itertools.count() if source is None else source)
     if type(source) is range:
         return _Numbers(source)
+    if (items := _of_adapter(source)) is not None:
+        return items
     return _Stateful(source) if hasattr(source, "state_dict") and hasattr(source, "load_state_dict") else Items(source)

@@ -25,6 +25,7 @@ from taskgraph.backends.transport import Transport
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import Ending
@@ -257,7 +258,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         self, name: Name, replicas: Replicas, task: TaskId, committed_called: Epoch, *, final: bool
     ) -> tuple[Head, list[Memory]]:
         parts = [
-            memory_of(part.copy(order="K")) if isinstance(part, np.ndarray) else part for part in replicas.parts(task)
+            memory_of(part.copy(order="K")) if isinstance(part, np.ndarray | DeviceMemory) else part
+            for part in replicas.parts(task)
         ]
         kept, contents = parts_of_file(describe(replicas[task].state), parts, final=final)
         head = Head(

@@ -12,7 +12,16 @@ from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_file import LOOP, Reader
 from taskgraph.backends.checkpoint_store import CheckpointStore
-from taskgraph.backends.checkpoint_values import SEQUENCES, Node, Summary, children, dtype_of, form_of, leaves
+from taskgraph.backends.checkpoint_values import (
+    SEQUENCES,
+    Node,
+    Summary,
+    children,
+    dtype_of,
+    form_of,
+    leaves,
+    numbers_in,
+)
 from taskgraph.errors import CheckpointDamaged, CheckpointError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, few
@@ -42,7 +51,7 @@ class Values(Mapping[str, Any]):
     """The variables of one task of a loop program: ``values["U"]``, ``values["model.layers[0].w"]``.
 
     Each access reads what lies below that path, and nothing else. An object comes as a dictionary of its attributes,
-    without those that only the program can read.
+    without those that only the program can read. A distributed array comes as a whole, from the files of all its tasks.
 
     Attributes
     ----------
@@ -65,6 +74,7 @@ class Values(Mapping[str, Any]):
         self._summary = summary_of(reader)
         self.step = self._summary and self._summary.step
         self.table: dict[str, Node] = {}
+        self._others: dict[TaskId, Values] = {task: self}
         if self._summary is not None and self._summary.table is not None:
             try:
                 self.table = dict(json.loads(reader.read(self._first + self._summary.table)))
@@ -147,7 +157,7 @@ class Values(Mapping[str, Any]):
             return self._value(one, reader, convert, made)
 
         if form == "array":
-            made[id(node)] = convert(self._array(node, reader), node)
+            made[id(node)] = convert(self._whole(node) if "whole" in node else self._array(node, reader), node)
         elif form == "complex":
             made[id(node)] = complex(*node[form])
         elif form in SEQUENCES:
@@ -157,6 +167,19 @@ class Values(Mapping[str, Any]):
             stored = (pair for pair in node[form] if "absent" not in map(form_of, map(self._follow, pair)))
             items.update((inner(key), inner(one)) for key, one in stored)
         return made[id(node)]
+
+    def _whole(self, node: Node) -> NDArray[Any]:
+        """Put a distributed array together from the shards of its tasks."""
+        whole = np.empty(node["whole"]["shape"], dtype_of(node["dtype"]))
+        for task in numbers_in(node["whole"]["tasks"]):
+            with self._store.open_task(self._manifest, task) as reader:
+                if task not in self._others:
+                    self._others[task] = Values(self._store, self._manifest, task, reader)
+                shard = self._others[task].node(node["whole"]["path"])
+                indices = [np.array(numbers_in(ranges), int) for ranges in shard["whole"]["indices"]]
+                if all(map(len, indices)):
+                    whole[np.ix_(*indices)] = self._others[task]._array(shard, reader)
+        return whole
 
     def _array(self, node: Node, reader: Reader) -> NDArray[Any]:
         assert self._summary is not None

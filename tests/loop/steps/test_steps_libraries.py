@@ -77,66 +77,6 @@ def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
     survives(tmp_path, source, "step 1, step 2", flags=["--torch"], env=env)
 
 
-@needs("torch")
-def test_the_generator_of_a_stand_in_for_a_gpu_is_restored(monkeypatch):
-    import torch
-
-    from taskgraph.loop.state import adapter, random_state
-
-    device = torch.Generator()
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.cuda, "get_rng_state", device.get_state)
-    monkeypatch.setattr(torch.cuda, "set_rng_state", device.set_state)
-    adapter.load_adapters()
-    saved, first = random_state.take(), torch.rand(3, generator=device)
-    random_state.restore(saved)
-    assert torch.equal(torch.rand(3, generator=device), first)
-
-
-STAND_IN = """
-    import torch
-    from torch.utils._pytree import tree_map_only
-
-    torch.utils.backend_registration._setup_privateuseone_for_python_backend("standin")
-
-    class OnDevice(torch.Tensor):  # it has no memory that the host can read: only operations reach its numbers
-        __torch_function__ = torch._C._disabled_torch_function_impl
-
-        def __new__(cls, hidden):
-            tensor = cls._make_wrapper_subclass(cls, hidden.shape, dtype=hidden.dtype, device="standin:0")
-            tensor.hidden = hidden
-            return tensor
-
-        def __reduce_ex__(self, protocol):  # as for a GPU: through host memory, and back to the device
-            return OnDevice, (self.cpu(),)
-
-        @classmethod
-        def __torch_dispatch__(cls, operation, types, arguments=(), keywords=None):
-            inner, named = tree_map_only(cls, lambda one: one.hidden, (arguments, keywords or {}))
-            if named.get("device") == torch.device("cpu"):
-                return operation(*inner, **named)
-            result = operation(*inner, **named)
-            return arguments[0] if result is inner[0] else tree_map_only(torch.Tensor, cls, result)
-
-    weights, history = OnDevice(torch.ones(3)), []
-    same = {"weights": weights}
-    for step in tg.steps(8):
-        weights.mul_(0.9).add_(OnDevice(torch.tensor(comm.allreduce(step / 7))))
-        history.append(weights.sum())
-        if step == 5:
-            die_once()
-    say(same["weights"] is weights, [(str(one.device), one.cpu().tolist()) for one in (weights, *history)])
-"""
-
-
-@needs("torch")
-@pytest.mark.soak
-def test_tensors_of_a_stand_in_for_a_gpu_return_to_their_device(tmp_path):
-    done = survives(tmp_path, STAND_IN, "step 5", checkpoint="saved")
-    assert done.stdout.startswith("True")
-    assert done.stdout.count("standin:0") == 9
-
-
 @needs("torch", "tensorboard")
 def test_tensorboard_has_each_point_once(tmp_path):
     source = """

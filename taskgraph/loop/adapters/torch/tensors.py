@@ -1,4 +1,4 @@
-"""PyTorch: tensors with their gradients and hooks, modules, optimizers, loaders, random numbers and options.
+"""Tensors, with their gradients and hooks.
 
 Tensors and arrays of NumPy that share their memory still do so afterwards. ``backward()`` never reaches a tensor that
 an earlier step has computed, so only the hooks of leaves count.
@@ -6,11 +6,8 @@ an earlier step has computed, so only the hooks of leaves count.
 
 from __future__ import annotations
 
-import re
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -18,25 +15,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, adapt_for_steps, libraries, option
+from taskgraph.loop.adapters.torch.storages import (
+    DeviceStorage,
+    bytes_of,
+    copy_on_cpu,
+    is_dense,
+    is_without_data,
+    is_without_shape,
+    on_device,
+    view_of,
+)
+from taskgraph.loop.state.devices import AllocationOf, SavedAllocations, itself
 from taskgraph.loop.state.digest import checksum
-from taskgraph.loop.state.kind import Hooks, Kind, Memory, Parts, Reduced
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.kind import DevicePlace, Hooks, Kind, Memory, Parts, Reduced
 from taskgraph.loop.state.packed import LARGE, ArrayContent
-from taskgraph.loop.state.random_state import StatefulGenerator
 from taskgraph.loop.state.views import address_of, base_of
-from taskgraph.loop.state.whole import reduce_by_attributes
 
 torch: Any = import_module("torch")
 
 _TABLES = "_backward_hooks", "_post_accumulate_grad_hooks"
 """The attributes of a tensor that `register_hook` and `register_post_accumulate_grad_hook` fill."""
-
-_MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta"), 2) | {"RMSprop": 1}
-"""How many tensors an optimizer keeps for each parameter, apart from those that its options ask for."""
-
-_LONGEST_SEED = 1 << 32
-"""A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
 
 
 def reduce_tensor(tensor: Any) -> tuple[Any, ...] | None:
@@ -55,16 +53,6 @@ def reduce_tensor(tensor: Any) -> tuple[Any, ...] | None:
 def _computed(tensor: Any) -> Any:
     let_seem_computed(tensor)
     return tensor
-
-
-def is_without_shape(tensor: Any) -> bool:
-    """Return whether a tensor gets its shape and its type only later, such as the weight of a new `LazyLinear`."""
-    return hasattr(type(tensor), "cls_to_become")
-
-
-def is_without_data(tensor: Any) -> bool:
-    """Return whether a tensor has no data, or not yet."""
-    return is_without_shape(tensor) or bool(tensor.is_meta)
 
 
 def let_seem_computed(tensor: Any) -> None:
@@ -102,7 +90,7 @@ def arrays_of(tensor: Any) -> list[NDArray[Any]]:
         "torch.sparse_bsc": ("ccol_indices", "row_indices", "values"),
     }.get(str(tensor.layout))
     parts = [getattr(own, name)() for name in names] if names else [own]
-    return [_numbers(part.clone().cpu()) for part in parts]  # without `clone` the program could not resize the tensor
+    return [_numbers(copy_on_cpu(part)) for part in parts]  # without a copy the program could not resize the tensor
 
 
 def _numbers(tensor: Any) -> NDArray[Any]:
@@ -114,7 +102,7 @@ def _numbers(tensor: Any) -> NDArray[Any]:
     return found
 
 
-def _state_of_module(value: Any) -> dict[str, object]:
+def state_of_module(value: Any) -> dict[str, object]:
     """Return what ``load_state_dict`` takes."""
     found: dict[str, object] = {}
     for prefix, module in value.named_modules(remove_duplicate=False):  # `state_dict` would run the program's hooks
@@ -168,10 +156,12 @@ class Storages:
     def __init__(self, known: Iterable[Any] = ()) -> None:
         self._whole: dict[int, Any] = {}
         self._own: dict[int, Any] = {}
+        known = list(known)
+        self._on_devices = SavedAllocations(DeviceStorage, known)
         for one in known:
             if isinstance(one, np.ndarray):
                 self._whole.setdefault(address_of(one), one)
-            elif _is_plain(one):
+            elif isinstance(one, torch.Tensor) and _is_plain(one):
                 self._whole[one.untyped_storage().data_ptr()] = one
 
     def is_shared(self, array: NDArray[Any]) -> bool:
@@ -186,14 +176,22 @@ class Storages:
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
         """Return how to make a tensor or an array again. A result or a message needs no hooks."""
+        if type(value) is AllocationOf and (saved := self._on_devices.stand_in(value.array)):
+            return itself, (saved,)
         if not isinstance(value, torch.Tensor):
             return self._reduce(value)
         if id(value) in self._own:
-            data = _bytes_of(value.untyped_storage())
+            data = bytes_of(value.untyped_storage())
             return _memory, (ArrayContent(data) if is_state and data.nbytes >= LARGE else data.copy(),)
+        made = self._reduce(value) or (self._reduce_on_device(value) if is_state else None)
         if is_state and hooks_of(value):
-            return with_hooks(self._reduce(value) or value.__reduce_ex__(5), value)
-        return self._reduce(value) or reduce_tensor(value)
+            return with_hooks(made or value.__reduce_ex__(5), value)
+        return made or reduce_tensor(value)
+
+    def _reduce_on_device(self, tensor: Any) -> Reduced | None:
+        is_usual = type(tensor) is torch.Tensor and tensor.grad_fn is None
+        saved = self._on_devices.stand_in(tensor) if is_usual else None
+        return None if saved is None else _as_view(on_device, saved, tensor)
 
     def _reduce(self, value: Any) -> Reduced | None:
         """Return how to make a tensor or an array again. None: its own way is right, or it is something else."""
@@ -208,31 +206,19 @@ class Storages:
             return None
         whole = self._whole.get(storage.data_ptr())
         if whole is None:
-            whole = torch.empty(0, dtype=torch.uint8).set_(storage)
+            whole = view_of(storage, torch.uint8)
             self._whole[storage.data_ptr()] = self._own[id(whole)] = whole
-        form = value.dtype, value.storage_offset(), tuple(value.shape), value.stride(), value.requires_grad
-        made = _tensor, (whole, *form)
-        return made if value.grad is None else (*made, value.grad, None, None, set_gradient)
+        return _as_view(_tensor, whole, value)
+
+
+def _as_view(make: Callable[..., Any], whole: object, tensor: Any) -> Reduced:
+    form = tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride(), tensor.requires_grad
+    made = make, (whole, *form)
+    return made if tensor.grad is None else (*made, tensor.grad, None, None, set_gradient)
 
 
 def _is_plain(tensor: Any) -> bool:
-    if is_without_data(tensor):
-        return False
-    is_dense = str(tensor.layout) == "torch.strided" and tensor.device.type == "cpu"
-    return is_dense and not (tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
-
-
-class _Bytes:
-    """Shows NumPy the memory of a storage. After ``tensor.numpy()`` the program could no longer resize that."""
-
-    def __init__(self, storage: Any) -> None:
-        self._storage = storage
-        self.__array_interface__ = {"data": (storage.data_ptr(), False), "shape": (storage.nbytes(),), "typestr": "|u1"}
-
-
-def _bytes_of(storage: Any) -> NDArray[np.uint8]:
-    """Return the memory of a storage. It is valid until the program goes on."""
-    return np.asarray(_Bytes(storage))
+    return bool(tensor.is_cpu) and is_dense(tensor)
 
 
 class _Borrowed:
@@ -243,12 +229,12 @@ class _Borrowed:
 
     def __reduce__(self) -> Reduced:
         own = self._tensor
-        data = ArrayContent(_bytes_of(own.untyped_storage()))
+        data = ArrayContent(bytes_of(own.untyped_storage()))
         return _tensor, (data, own.dtype, own.storage_offset(), tuple(own.shape), own.stride(), False)
 
 
 def _memory(data: NDArray[Any]) -> Any:
-    return torch.tensor(data)  # PyTorch could not resize the memory of NumPy
+    return torch.tensor(data, device="cpu")  # PyTorch could not resize the memory of NumPy
 
 
 def _array(tensor: Any) -> Any:
@@ -257,10 +243,10 @@ def _array(tensor: Any) -> Any:
 
 def _tensor(whole: Any, dtype: Any, offset: int, shape: Any, strides: Any, requires_grad: bool) -> Any:
     storage = (torch.from_numpy(whole) if isinstance(whole, np.ndarray) else whole).untyped_storage()
-    return torch.empty(0, dtype=dtype).set_(storage, offset, shape, strides).requires_grad_(requires_grad)
+    return view_of(storage, dtype, offset, shape, strides).requires_grad_(requires_grad)
 
 
-class _Tensor(Kind):
+class TensorKind(Kind):
     """A tensor of PyTorch: its data, its gradient, and `requires_grad`."""
 
     levels = 1
@@ -268,38 +254,60 @@ class _Tensor(Kind):
     is_tensor = True
 
     def parts(self, value: Any) -> Parts:
+        """Return the gradient."""
         return [(".grad", value.grad)] if value.is_leaf else ()
 
     def content(self, value: Any) -> Any:
+        """Return a copy of the data, `requires_grad` and the gradient."""
         if is_without_data(value):
             return None
         data = value.detach().clone()
         return (data, value.requires_grad, value.grad) if value.is_leaf else (data, None, None)
 
+    def is_on_device(self, value: Any) -> bool:
+        """Return whether the tensor has a storage on an accelerator."""
+        return DeviceStorage.of(value) is not None
+
     def borrow(self, value: Any) -> Any:
+        """Return the same as `content`, without a copy of a large tensor or of one on a device."""
+        if value.is_leaf and self.is_on_device(value):
+            view = view_of(value.untyped_storage(), value.dtype, value.storage_offset(), value.shape, value.stride())
+            return view, value.requires_grad, value.grad, AllocationOf(view)
         is_usual = type(value) in (torch.Tensor, torch.nn.Parameter) and _is_plain(value) and value.is_leaf
         if is_usual and LARGE <= value.nbytes == value.untyped_storage().nbytes():
             return _Borrowed(value), value.requires_grad, value.grad
         return self.content(value)
 
     def memory(self, value: Any) -> Memory | None:
+        """Return the numbers of a tensor on the CPU."""
         if not _is_plain(value):
             return None
-        storage, size, element = value.untyped_storage(), value.element_size(), str(value.dtype).removeprefix("torch.")
-        is_known = getattr(np.sctypeDict.get(element), "__module__", "") == "numpy"  # JAX adds its own bfloat16
-        dtype = np.dtype(element if is_known else f"u{size}")
+        storage, size, (dtype, element) = value.untyped_storage(), value.element_size(), _types_of(value)
         if not value.numel():
             return Memory(np.empty(tuple(value.shape), dtype), "tensor", element)
-        whole = _bytes_of(storage)
+        whole = bytes_of(storage)
         strides = [size * stride for stride in value.stride()]
         array = np.ndarray(tuple(value.shape), dtype, whole, size * value.storage_offset(), strides)
         return Memory(array, "tensor", element, whole)
 
+    def place_on_device(self, value: Any) -> DevicePlace | None:
+        """Return where a tensor lies in its storage on an accelerator."""
+        if (storage := DeviceStorage.of(value)) is None:
+            return None
+        size, (dtype, element) = value.element_size(), _types_of(value)
+        strides = tuple(size * stride for stride in value.stride())
+        offset = size * value.storage_offset()
+        return DevicePlace(storage.key, offset, dtype, tuple(value.shape), strides, "tensor", element)
+
     def fill(self, value: Any, content: Any) -> None:
-        data, requires_grad, gradient = content
+        """Restore a tensor."""
+        data, requires_grad, gradient, *on_a_device = content
         if is_without_shape(value):
             value.__class__ = value.cls_to_become
-        if value.shape == data.shape and not value.is_sparse:
+        if on_a_device:  # the data are a view of the restored storage, which mostly is that of the tensor already
+            on_a_device[0].write()
+            value.data = data
+        elif value.shape == data.shape and not value.is_sparse:
             value.data.copy_(data)
         else:
             value.data = data.clone()
@@ -310,12 +318,15 @@ class _Tensor(Kind):
             value.grad = gradient
 
     def hooks(self, value: Any) -> list[Hooks]:
+        """Return the hooks."""
         return hooks_of(value)
 
     def set_hooks(self, value: Any, hooks: Iterable[Hooks]) -> None:
+        """Assign the hooks."""
         set_hooks(value, hooks)
 
     def set_aside(self, value: Any) -> Callable[[], None]:
+        """Return a function that restores the hooks and the version counter."""
         # When another task has changed the tensor between the halves of a step, `backward()` would refuse to use it.
         has_version = not is_without_shape(value) and not value.is_inference()
         version = torch.autograd.grad_mode._unsafe_preserve_version_counter(value) if has_version else nullcontext()
@@ -328,131 +339,21 @@ class _Tensor(Kind):
         return restore
 
 
-class _Generator(StatefulGenerator):
-    def hidden(self, value: Any) -> object:
-        return value.get_state().numpy()
+def _types_of(tensor: Any) -> tuple[np.dtype[Any], str]:
+    """Return the type as which NumPy reads the elements of a tensor, and its name in PyTorch."""
+    element = str(tensor.dtype).removeprefix("torch.")
+    is_known = getattr(np.sctypeDict.get(element), "__module__", "") == "numpy"  # JAX adds its own bfloat16
+    return np.dtype(element if is_known else f"u{tensor.element_size()}"), element
 
 
-class _DefaultType(Kind):
-    """The type of new tensors, given the module."""
-
-    levels = 1
-
-    def content(self, value: Any) -> Any:
-        return [value.get_default_dtype()]
-
-    def fill(self, value: Any, content: Any) -> None:
-        value.set_default_dtype(*content)
-
-
-class _Random:
-    """The default generators of CPU and GPU, and the id of the next hook, by which a restarted function finds it."""
-
-    def objects(self) -> dict[str, object]:
-        return {"torch.default_generator": torch.default_generator}
-
-    def take(self) -> Any:
-        of_device = [torch.cuda.get_rng_state().numpy().tobytes()] if torch.cuda.is_initialized() else []
-        return torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id, *of_device
-
-    def restore(self, state: Any) -> None:
-        numbers, torch.utils.hooks.RemovableHandle.next_id, *of_device = state or (None, 0)
-        for one in of_device:
-            torch.cuda.set_rng_state(torch.frombuffer(bytearray(one), dtype=torch.uint8))
-        if numbers is not None:
-            torch.set_rng_state(torch.frombuffer(bytearray(numbers), dtype=torch.uint8))
-
-    def is_seeded(self) -> bool:
-        return bool(torch.initial_seed() < _LONGEST_SEED)
-
-    def seeded(self, seed: int) -> Any:
-        state = torch.Generator().manual_seed(seed).get_state()
-        return state.numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
-
-
-class _Wrapper(Kind):
-    """`DistributedDataParallel`. All but its module is made again."""
-
-    is_fixed = True
-
-    def parts(self, value: Any) -> Parts:
-        return [(".module", value.module)]
-
-
-def _digest(tensor: Any) -> int:
+def digest_of(tensor: Any) -> int:
+    """Return a checksum of the numbers in a tensor."""
     is_usual = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.dtype in (torch.float32, torch.float64)
-    if is_usual and (memory := _Tensor().memory(tensor)) is not None:  # the same checksum, without a copy
+    if is_usual and (memory := TensorKind().memory(tensor)) is not None:  # the same checksum, without a copy
         return checksum([checksum(memory.array)])
     return checksum([checksum(part) for part in arrays_of(tensor)])
 
 
-def _size(tensor: Any) -> int:
+def size_of(tensor: Any) -> int:
+    """Return the number of bytes in a tensor."""
     return 0 if is_without_shape(tensor) or tensor.layout != torch.strided else int(tensor.nbytes)
-
-
-def _growth(optimizer: Any) -> int:
-    """Return the size of the moments that an optimizer has yet to make."""
-    own = _MOMENTS.get(type(optimizer).__name__, 0) if type(optimizer).__module__.startswith("torch.") else 0
-    return sum(
-        _size(one) * (own + sum(bool(group.get(option)) for option in ("amsgrad", "momentum", "centered")))
-        for group in vars(optimizer).get("param_groups", ())
-        for one in group["params"]
-        if one.requires_grad and one not in optimizer.state
-    )
-
-
-def _determinism(module: Any, setter: Any) -> Accessors:
-    return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
-
-
-_TENSOR = Adapter(_Tensor(), digest=_digest, size=_size)
-_WITH_WORKERS = (
-    "an iterator with the worker processes of a DataLoader, which a restart would not find again: leave out "
-    "persistent_workers=True, and get all its batches in one step, or use num_workers=0"
-)
-
-adapt(lambda cls: cls is torch.Tensor, _TENSOR._replace(arrays=arrays_of))
-adapt("torch.Tensor", _TENSOR)
-adapt("torch.Generator", Adapter(_Generator()))
-adapt("torch.utils.hooks.RemovableHandle", Adapter(is_constant=True))  # a checkpoint may have a wrong table
-adapt("torch.nn.Module", Adapter(named_state=_state_of_module, by_attributes=True))
-adapt(
-    "torch.optim.Optimizer",
-    Adapter(
-        reduce=lambda optimizer, _: reduce_by_attributes(optimizer),  # its own pickle leaves out its hooks
-        named_state=lambda optimizer: dict(torch.optim.Optimizer.state_dict(optimizer)),
-        growth=_growth,
-        by_attributes=True,
-    ),
-)
-adapt(
-    "torch.utils.data.dataloader._SingleProcessDataLoaderIter",  # PyTorch refuses to pickle it
-    Adapter(reduce=lambda batches, _: (type(batches).__new__, (type(batches),), vars(batches))),
-)
-adapt("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", Adapter(refuse=lambda _: _WITH_WORKERS))
-
-adapt_for_steps(
-    "torch.nn.parallel.DistributedDataParallel",
-    Adapter(_Wrapper(), named_state=lambda wrapper: _state_of_module(wrapper.module)),
-)
-adapt_for_steps(
-    lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), HANDLE
-)
-
-libraries.generators["torch"] = _Random()
-libraries.shared_memory.append(Storages)
-libraries.for_new_thread.append(lambda: partial(torch.set_grad_enabled, torch.is_grad_enabled()))
-libraries.settings["torch"] = lambda module: ("the default type of torch", module, _DefaultType())
-libraries.in_place.add("torch")
-libraries.with_own_communicators.append(r"_distributed_c10d\.|Default process group has not|initializing torch.distrib")
-libraries.setters["torch"] = re.compile("set(?!_default_(dtype|device|tensor)|_rng)|register_module")
-libraries.kept_elsewhere |= {"torch.ops", "torch.classes"}
-libraries.options |= {
-    "torch.autograd.set_detect_anomaly": lambda _, setter: (torch.is_anomaly_enabled, setter),
-    "torch.set_deterministic_debug_mode": _determinism,
-    "torch.set_float32_matmul_precision": option("get_float32_matmul_precision"),
-    "torch.set_flush_denormal": lambda _, setter: (lambda: not sys.float_info.min / 2, setter),
-    "torch.set_grad_enabled": option("is_grad_enabled"),
-    "torch.set_num_threads": option("get_num_threads"),
-    "torch.use_deterministic_algorithms": _determinism,
-}

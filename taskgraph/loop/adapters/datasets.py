@@ -1,0 +1,19 @@
+"""Hugging Face's data sets: the `state_dict` of a shuffled stream lacks the examples that wait in its buffer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskgraph.loop.state.adapter import Adapter, adapt
+
+
+def _has_buffer(examples: Any) -> bool:
+    inner = [getattr(examples, "ex_iterable", None), *getattr(examples, "ex_iterables", ())]
+    return type(examples).__name__.startswith("BufferShuffled") or any(_has_buffer(one) for one in inner if one)
+
+
+def _lacks_position(stream: Any) -> str | None:
+    return "the state_dict of a shuffled stream lacks its buffer" if _has_buffer(stream._ex_iterable) else None
+
+
+adapt("datasets.iterable_dataset.IterableDataset", Adapter(lacks_position=_lacks_position))
