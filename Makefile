@@ -5,8 +5,11 @@
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
 # make soak-test     the long series of tests, which `make test` leaves out
 # make torch-test    of both kinds, only the tests with PyTorch
-# make libraries-test  tg.steps with PyTorch, JAX and TensorBoard, and on MPICH with PETSc, mpi4py-fft and parallel h5py
-#                      from conda-forge; needs micromamba
+# make libraries-test  all of its parts, which are targets too:
+#     adapters-test    the adapters of RDKit, igraph, LightGBM, pint and zarr
+#     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
+#     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
+# make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
 #                       cgroup v1; needs micromamba
@@ -45,7 +48,7 @@ COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || t
 JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
-.PHONY: build demo test lint types tests soak-test torch-test libraries-test cluster-test kubernetes-test \
+.PHONY: build demo test lint types tests soak-test torch-test libraries-test gpu-test cluster-test kubernetes-test \
     pythons-test wheels wheel-test browser-test docs pictures clean
 
 build: $(VENV)/.compiled
@@ -71,14 +74,30 @@ soak-test: build $(VENV)/.torch
 	$(PYTEST) -m soak
 
 torch-test: build $(VENV)/.torch
-	$(PYTEST) -m '' -k 'train or torch or tensors'
+	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
 
-libraries-test: build $(VENV)/.torch
-	pip install --quiet jax tensorboard
-	$(PYTEST) -m '' tests/loop/steps/test_steps_libraries.py
+# A further part is a target that installs its packages and runs its tests, and a name in this list.
+LIBRARY_TESTS := adapters-test training-test conda-test
+.PHONY: $(LIBRARY_TESTS)
+
+libraries-test: $(LIBRARY_TESTS)
+
+adapters-test: build
+	pip install --quiet rdkit igraph lightgbm pint zarr
+	$(PYTEST) -m '' tests/loop/test_adapters.py
+
+training-test: build $(VENV)/.torch
+	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers
+	$(PYTEST) -m '' tests/loop/steps/test_steps_libraries.py tests/loop/steps/test_loaders.py tests/devices
+
+conda-test: build
 	buildsystem/test-with-conda.sh $(VENV)/conda
 
-cluster-test: build
+gpu-test: build $(VENV)/.torch
+	@python tests/devices/find_gpus.py
+	DEVICE=cuda python -m pytest -W error -m '' -rs tests/devices
+
+cluster-test: build $(VENV)/.torch
 	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
 
 kubernetes-test: build

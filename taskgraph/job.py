@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Protocol
 
-from taskgraph.backends.launcher import Launched, detect
+from taskgraph.backends.launcher import Launched, detect, warn_of_lone_tasks
 from taskgraph.backends.mpi_finalize import finalize_postponed
 from taskgraph.config import Config, Placement, Resuming
 from taskgraph.console import Reporter
@@ -193,6 +193,7 @@ class Job:
         reporter = self._reporter(launched)
         with finalize_postponed():
             if launched is None:
+                warn_of_lone_tasks(os.environ)
                 status = run_alone(program, reporter)
             else:
                 from taskgraph.runtime.rank.rank import run_rank

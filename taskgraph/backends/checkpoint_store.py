@@ -366,6 +366,8 @@ class CheckpointStore:
         with self._converted_errors(f"read the digests of task {task} of {name}"):
             path = self._file(name, f"{_DIGESTS}{task}")
             with contextlib.suppress(FileNotFoundError):
+                if self._is_local:  # NFS remembers that a file is missing, until its directory is opened: see nfs(5)
+                    os.close(os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY))
                 return self._read(path, _MOST_MANIFEST)
             self._fs.invalidate_cache(f"{self.path}/{name}")
             if not any(self._fs.exists(self._file(name, f"{kind}{task}")) for kind in ("task-", _CHANGES)):

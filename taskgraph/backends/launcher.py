@@ -177,6 +177,17 @@ def survivable_command(ranks: int, argv: Sequence[str]) -> str:
     return shlex.join(["mpirun", "--with-ft", "ulfm", "-n", str(ranks), Path(python).name, *arguments])
 
 
+def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
+    """Log a warning if srun has started several processes that no launcher of MPI connects."""
+    tasks = environ.get("SLURM_STEP_NUM_TASKS", "1")
+    if tasks != "1" and environ.get("SLURM_PROCID") == "0":
+        log.warning(
+            "taskgraph: srun has started %s processes without PMI, so each is a job of its own. To make them one job, "
+            "give srun --mpi=pmix or --mpi=pmi2, or use 'taskgraph run'",
+            tasks,
+        )
+
+
 def warn_of_mortality(ranks: int, environ: Mapping[str, str], argv: Sequence[str]) -> None:
     """Log a warning if the death of one rank ends the job.
 

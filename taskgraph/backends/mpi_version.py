@@ -29,6 +29,7 @@ _FAMILIES = (
     ("Open MPI", re.compile(r"Open MPI v([\w.]+)")),
     ("Intel MPI", re.compile(r"Intel\(R\) MPI Library ([\w.]+)")),
     ("MVAPICH", re.compile(r"MVAPICH2? Version\s*:\s*([\w.]+)")),
+    ("MPICH", re.compile(r"CRAY MPICH version [\w.]+ \(ANL base ([\w.]+)\)")),  # its mpi.h has the version of its base
     ("MPICH", re.compile(r"MPICH Version\s*:\s*([\w.]+)")),
 )
 

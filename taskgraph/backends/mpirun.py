@@ -35,6 +35,7 @@ _PLACES_RANKS = re.compile(r"oversubscribe|map-by|host|rankfile", re.IGNORECASE)
 _PASSED_ON = re.compile(
     r"TASKGRAPH_(?!NODE$)\w+|PYTHON\w+|(OMP|OPENBLAS|MKL|NUMEXPR)_NUM_THREADS|VIRTUAL_ENV"
     r"|(AWS|AZURE|FSSPEC)_\w+|GOOGLE_APPLICATION_CREDENTIALS"
+    r"|(NCCL|RCCL|GLOO|TORCH|PYTORCH|CUDA|CUBLAS|XLA|JAX|HF)_\w+"
 )
 
 
@@ -74,6 +75,7 @@ def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:
             return found
         others.append(f"{path} ({found.mpi if isinstance(found, Launcher) else found})")
     instead = f"; found: {', '.join(others)}" if others else ""
+    instead += ". If srun starts its programs, as on a Cray, give --launcher srun" * ("SLURM_JOB_ID" in environ)
     raise UsageError(f"no mpirun of {built}, which taskgraph uses, is beside {sys.executable} or on PATH{instead}")
 
 
@@ -138,6 +140,8 @@ class Where:
         True if the launcher starts its daemons through Slurm.
     again
         True if a launcher has already started daemons in this allocation.
+    is_unbound
+        True if each rank may use all CPUs of the job on its host, as the workers of its loaders need.
     """
 
     ranks: int
@@ -151,6 +155,7 @@ class Where:
     is_here: bool = False
     in_slurm: bool = False
     again: bool = False
+    is_unbound: bool = False
 
     @property
     def densest(self) -> int:
@@ -246,7 +251,7 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
 
 def _binding(where: Where, option_text: str, *, is_here: bool) -> list[str]:
     """Return how to bind ranks. By itself Open MPI gives each one core, also outside of the allowed ones."""
-    if where.is_crowded or (is_here and where.is_confined):
+    if where.is_crowded or where.is_unbound or (is_here and where.is_confined):
         return ["--bind-to", "none"]
     if where.threads == 1 or "PE=" in option_text.upper():
         return []
@@ -278,4 +283,5 @@ def _srun(where: Where) -> str:
 
 
 def _passed_on(environ: Mapping[str, str]) -> list[str]:
-    return sorted(name for name in environ if _PASSED_ON.fullmatch(name))
+    of_host = {"CUDA_VISIBLE_DEVICES"} if environ.keys() & {"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"} else set()
+    return sorted(name for name in environ.keys() - of_host if _PASSED_ON.fullmatch(name))

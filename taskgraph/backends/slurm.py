@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -14,6 +16,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.backends.addresses import takes_connection
+from taskgraph.backends.processes import blocked
 from taskgraph.errors import UsageError
 
 _ASK_S = 30.0
@@ -58,7 +61,8 @@ def allocation(environ: Mapping[str, str]) -> Allocation | None:
     nodes = environ.get("SLURM_JOB_NODELIST")
     if not nodes or not environ.get("SLURM_JOB_ID", "").isdigit():
         return None
-    hosts = _ask(["scontrol", "show", "hostnames", nodes], environ).split()
+    has_scontrol = shutil.which("scontrol", path=environ.get("PATH"))  # a container has only Slurm's variables
+    hosts = _ask(["scontrol", "show", "hostnames", nodes], environ).split() if has_scontrol else expand_hosts(nodes)
     counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE") or environ.get("SLURM_JOB_CPUS_PER_NODE") or "1")
     counts = (counts + counts[-1:] * len(hosts))[: len(hosts)]
     cores = environ.get("SLURM_CPUS_ON_NODE", "")
@@ -70,7 +74,10 @@ def find_srun(environ: Mapping[str, str]) -> str:
     """Return the path of ``srun``. Raises UsageError."""
     found = shutil.which("srun", path=environ.get("PATH"))
     if found is None:
-        raise UsageError("this is a Slurm job, but srun is not on PATH: load the module of Slurm")
+        raise UsageError(
+            "this is a Slurm job, but srun is not on PATH: load the module of Slurm. With several hosts, start "
+            "'taskgraph run' outside of a container, and the program in it: taskgraph run -- apptainer exec ..."
+        )
     return found
 
 
@@ -81,6 +88,34 @@ def job_id(environ: Mapping[str, str]) -> str:
     """
     array, task = environ.get("SLURM_ARRAY_JOB_ID", ""), environ.get("SLURM_ARRAY_TASK_ID", "")
     return f"{array}_{task}" if array.isdigit() and task.isdigit() else environ["SLURM_JOB_ID"]
+
+
+def expand_hosts(text: str) -> list[str]:
+    """Parse Slurm's list of hosts, such as ``gpu[08-10,12],login``."""
+    hosts: list[str] = []
+    for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
+        pieces = re.split(r"\[([^\]]*)\]", pattern)
+        choices = [_numbers(piece) if at % 2 else [piece] for at, piece in enumerate(pieces)]
+        hosts += map("".join, itertools.product(*choices))
+    return hosts
+
+
+def _numbers(ranges: str) -> list[str]:
+    ends = (one.split("-") for one in ranges.split(","))
+    return [str(number).zfill(len(one[0])) for one in ends for number in range(int(one[0]), int(one[-1]) + 1)]
+
+
+def mpi_option(mpi: str, environ: Mapping[str, str]) -> list[str]:
+    """Return the option by which srun connects the ranks of an MPI, if the site has chosen none.
+
+    Without one, each rank would be a job of its own.
+    """
+    with suppress(UsageError):
+        default = re.search(r"^MpiDefault\s*=\s*(\S+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
+        if "SLURM_MPI_TYPE" in environ or default is None or default[1] not in ("none", "(null)"):
+            return []
+    is_cray = "CRAY_MPICH_VERSION" in environ
+    return [f"--mpi={'pmix' if mpi == 'Open MPI' else 'cray_shasta' if is_cray else 'pmi2'}"]
 
 
 def expand_counts(text: str) -> list[int]:
@@ -105,13 +140,13 @@ def live_hosts(hosts: Sequence[str], environ: Mapping[str, str]) -> tuple[str, .
     with suppress(UsageError, KeyError):
         if ours := _ask(["scontrol", "show", "hostnames", _fields(environ)["NodeList"]], environ).split():
             hosts = [host for host in hosts if host in ours]
-    port, addresses = slurmd_port(environ), _addresses(hosts, environ)
+    port, known = slurmd_port(environ), addresses(hosts, environ)
     with ThreadPoolExecutor(64) as pool:
-        answers = list(pool.map(lambda host: takes_connection(f"{addresses.get(host, host)}:{port}", _ANSWER_S), hosts))
+        answers = list(pool.map(lambda host: takes_connection(f"{known.get(host, host)}:{port}", _ANSWER_S), hosts))
     return tuple(host for host, answered in zip(hosts, answers, strict=True) if answered)
 
 
-def _addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
+def addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the address by which Slurm reaches each host. Its name may be known to nobody else."""
     try:
         nodes = _ask(["scontrol", "-o", "show", "node", ",".join(hosts)], environ) if hosts else ""
@@ -191,15 +226,22 @@ def _fields(environ: Mapping[str, str]) -> dict[str, str]:
     return dict(field.partition("=")[::2] for field in output.split())
 
 
-def requeue(job: str, environ: Mapping[str, str]) -> None:
-    """Let Slurm stop this job and queue it again.
+def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -> None:
+    """Let Slurm stop this job and queue it again, for other hosts than those in `without`.
 
     Raises
     ------
     UsageError
         Slurm refuses, or does not answer.
     """
-    _ask(["scontrol", "requeue", job], environ)
+    if not without:
+        _ask(["scontrol", "requeue", job], environ)
+        return
+    before = _fields(environ).get("ExcNodeList", "(null)")
+    excluded = ",".join([before] * (before != "(null)") + list(without))
+    with blocked(signal.SIGTERM):  # only a job that waits can be changed, and Slurm ends this script meanwhile
+        _ask(["scontrol", "requeue", job], environ)
+        _ask(["scontrol", "update", f"JobId={job}", f"ExcNodeList={excluded}"], environ)
 
 
 def _ask(command: Sequence[str], environ: Mapping[str, str]) -> str:

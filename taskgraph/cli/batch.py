@@ -14,6 +14,7 @@ import click
 
 from taskgraph.cli.batch_script import BatchRequest, pbs_script, slurm_script
 from taskgraph.cli.driver import DriverCommand
+from taskgraph.cli.run import LAUNCHER, TORCH
 from taskgraph.cli.times import Seconds, read_time_limit
 
 _MEMORY = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt])(?:i?b|i)?|(\d+)")
@@ -84,6 +85,8 @@ _OPTIONS = [
     click.option("--checkpoint", help="Path or URL of the checkpoints. All hosts must reach it."),
     click.option("--backups", type=click.IntRange(0), help="Copies of each task's state on other hosts."),
     click.option("--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch after so long without a step."),
+    TORCH,
+    LAUNCHER,
 ]
 
 
@@ -114,6 +117,8 @@ def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.
 
 
 def _refuse_what_is_slurms(request: BatchRequest) -> None:
+    if request.launcher == "srun":
+        raise click.UsageError("--launcher srun needs Slurm: leave it out, and the script uses mpirun")
     if request.gpus and ":" in request.gpus:
         raise click.UsageError(
             f"--gpus {request.gpus}: each PBS has its own name for the type. Give the number, and edit the script"

@@ -32,6 +32,8 @@ class BatchRequest:
     checkpoint: str | None
     backups: int | None
     hang_timeout: float | None
+    torch: bool
+    launcher: str
 
     @property
     def clock(self) -> str:
@@ -43,7 +45,8 @@ class BatchRequest:
         """Return the line that runs the job."""
         spares = ["--spare-hosts", str(self.spare_hosts)] if self.spare_hosts else []
         hang = ["--hang-timeout", f"{self.hang_timeout:g}"] if self.hang_timeout else []
-        return shlex.join([self.python, "-m", "taskgraph", "run", *options, *spares, *hang, *self.driver])
+        how = ["--torch"] * self.torch + ["--launcher", self.launcher] * (self.launcher != "mpirun")
+        return shlex.join([self.python, "-m", "taskgraph", "run", *options, *how, *spares, *hang, *self.driver])
 
 
 def slurm_script(request: BatchRequest) -> str:

@@ -94,7 +94,7 @@ def kubernetes() -> None:
 @_option("--shm-size", "SIZE", spelling.memory, "Limit of /dev/shm, which has the snapshots. Default: --memory.")
 @_count("--gpus", 0, "GPUs of each pod.", least=0)
 @click.option("--gpu-resource", default="nvidia.com/gpu", show_default=True, help="What the cluster calls a GPU.")
-@click.option("--torch", is_flag=True, help="Set RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT.")
+@click.option("--torch", is_flag=True, help="Set the variables of torchrun.")
 @_count("--backups", None, "Copies of each task's state in other pods. Default: 1.", least=0)
 @_option("--volume", "CLAIM", _existing, f"ReadWriteMany claim for checkpoints, mounted at {VOLUME}.")
 @click.option("--checkpoint", metavar="URL", help="Where checkpoints go: a URL, or a directory of the volume.")

@@ -43,6 +43,7 @@ ULFM = click.option(
     default=None,
     help="Survive a death in place, or by a new launch. Default: in place, unless that costs a fast network.",
 )
+TORCH = click.option("--torch", is_flag=True, help="Set the variables of torchrun, and bind no rank to cores.")
 LAUNCHER = click.option(
     "--launcher",
     type=click.Choice(["mpirun", "srun"]),
@@ -79,7 +80,7 @@ LAUNCHER = click.option(
 @click.option("--checkpoint", metavar="PLACE", help="Path or URL of the checkpoints. Sets TASKGRAPH_CHECKPOINT.")
 @click.option("--record", metavar="FILE.json|DIR", help="Keep the record of the run there. Sets TASKGRAPH_RECORD.")
 @click.option("--requeue", is_flag=True, help="Let Slurm queue the job again if it stopped early, with a checkpoint.")
-@click.option("--torch", is_flag=True, help="Set RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT.")
+@TORCH
 @click.option("--stop-after", metavar="TIME", type=Seconds(), help="Stop with a checkpoint after: 90s, 2h.")
 @ULFM
 @LAUNCHER
@@ -133,6 +134,7 @@ def run(
             torch=torch,
             ulfm=ulfm,
             uses_srun=launcher == "srun",
+            relaunches=relaunches,
         )
         if dry_run:
             line = launch.command(launch.first).line
@@ -149,7 +151,7 @@ def run(
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user
         if requeue and is_unfinished and (allocation := launch.allocation) is not None:
             _say(f"Slurm queues job {allocation.job} again")
-            slurm.requeue(allocation.job, os.environ)
+            slurm.requeue(allocation.job, os.environ, supervisor.broken_hosts)
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error
     sys.exit(status)

@@ -36,6 +36,8 @@ class Ending:
     is_asked_for
         Whether the supervisor ends the attempt to launch the job again. The ranks exit without a word then. With an
         `epoch` the job has paused before that one.
+    is_of_device
+        Whether a device on the host of `rank` has failed.
     rank, task, epoch, channel
         Where the cause lies, if known.
     """
@@ -46,6 +48,7 @@ class Ending:
     saved: str = ""
     lost: bool = False
     is_asked_for: bool = False
+    is_of_device: bool = False
     rank: Rank | None = None
     task: TaskId | None = None
     epoch: Epoch | None = None

@@ -14,6 +14,7 @@
 4. A relaunch that resumes no later than an earlier attempt shows that there was no progress. After three of these in a
    row the supervisor gives up.
 5. An attempt from which an orchestrator has taken a host says nothing about the program. It counts for neither 3 nor 4.
+6. Neither does the failure of a device, so 3 does not apply to it. `broken_hosts` says where the next attempt runs.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from __future__ import annotations
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-from taskgraph.ids import Epoch, TaskId
+from taskgraph.ids import Epoch, Host, TaskId
 from taskgraph.protocol.attempts import ATTEMPTS
 from taskgraph.protocol.ending import Ending
 
@@ -76,6 +77,18 @@ class Wish:
         return bool(self.end) and (self.at_once or not stopping)
 
 
+class HostFailure(NamedTuple):
+    """An exception that may be the fault of its host: that of a device, or any before the loop of a relaunch."""
+
+    host: Host
+    why: str
+    is_of_device: bool
+    time: float = 0.0
+
+    def __str__(self) -> str:
+        return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} has failed with {self.why}"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndedAttempt:
     """The known facts about an attempt that has ended.
@@ -114,6 +127,8 @@ class EndedAttempt:
         Whether it hung because a rank was killed while it started.
     lost_host
         Whether an orchestrator has taken away one of its hosts.
+    failure
+        The exception that has ended it, if a host may be to blame.
     """
 
     status: int
@@ -131,6 +146,12 @@ class EndedAttempt:
     hung: bool = False
     killed_rank: bool = False
     lost_host: bool = False
+    failure: HostFailure | None = None
+
+    @property
+    def has_lost_device(self) -> bool:
+        """Whether the failure of a device has ended the attempt."""
+        return self.failure is not None and self.failure.is_of_device
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,14 +199,14 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
         return GiveUp(128 + last.interrupted, f"ended by signal {last.interrupted}")
     if last.lost_host and len(attempts) <= min(limit, ATTEMPTS - 1):
         return Relaunch("a host is gone")
-    ended_early = not last.reached and not last.hung and not _is_signal_status(last.status)
+    ended_early = not (last.reached or last.hung or last.failure or _is_signal_status(last.status))
     if ended_early and not (last.status and any(map(_has_met, attempts))):
         return _ended_by_itself(last)
-    if _ranks_ended(last) and not any(map(_has_met, attempts)):
+    if _ranks_ended(last) and not last.failure and not any(map(_has_met, attempts)):
         return GiveUp(_failure(last), f"the launcher {_ended(last)} before all ranks had reached the start of the job")
     what = "the job" if last.ending is None else "the program"
     who = f"the launcher {_ended(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
-    reason = last.loss or f"{who} before {what} was over"
+    reason = str(last.failure or last.loss) or f"{who} before {what} was over"
     fruitless = _fruitless(attempts)
     if fruitless >= FRUITLESS:
         why = f"{reason}; {fruitless} relaunches in a row made no progress{_suspects(attempts[-FRUITLESS:])}"

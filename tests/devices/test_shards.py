@@ -18,13 +18,14 @@ from tests.scripts import survives
 
 SHARDS = """
     import json, torch, torch.distributed as dist
+    from torch import nn
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
     device = os.environ.get("DEVICE", "cpu")
     mesh = dist.init_device_mesh(device, SHAPE, mesh_dim_names=("data", "model"))
     torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Linear(7, 512), torch.nn.Tanh(), torch.nn.Linear(512, 5), torch.nn.Linear(5, 1))
+    model = nn.Sequential(nn.Linear(7, 512), nn.Tanh(), nn.Linear(512, 5), nn.Linear(5, 1))
     if SPLITS_LAYERS:
         parallelize_module(model, mesh["model"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
         mesh = mesh["data"]

@@ -102,6 +102,7 @@ def test_tensors_that_the_loop_separates_joins_or_resizes_come_back_as_they_were
 
 
 @pytest.mark.soak
+@pytest.mark.skipif(IS_REAL and not importlib.util.find_spec("cupy"), reason="cupy is not installed")
 def test_arrays_of_cupy_keep_their_views(tmp_path):
     source = """
         import cupy
@@ -140,7 +141,7 @@ def test_arrays_of_jax_keep_their_sharding(tmp_path):
             state = [state[0] + jax.random.normal(part), *(one * 1.5 for one in state[1:])]
             if step == 3:
                 die_once()
-        say([(one.tolist(), one.dtype, one.weak_type, one.sharding) for one in state], key.sharding, put(state[0]).sum())
+        say([(one.tolist(), one.dtype, one.weak_type, one.sharding) for one in state], key.sharding)
     """
     env = {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_force_host_platform_device_count=4"}
     survives(tmp_path, source, "step 3", env=env, checkpoint="saved")

@@ -9,7 +9,7 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.loop.state.adapter import Adapter, Fault, adapt, libraries
+from taskgraph.loop.state.adapter import Adapter, Cause, adapt, libraries
 from taskgraph.loop.state.devices import AllocationOf, DeviceAllocation, RestoredAllocation, SavedAllocations, itself
 from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.gaps import Gap, note_gap
@@ -100,8 +100,9 @@ class _Array(Kind):
         return True
 
     def place_on_device(self, value: Any) -> DevicePlace | None:
-        memory = CupyMemory.of(value)
-        return memory and DevicePlace(memory.key, _offset(value), value.dtype, value.shape, value.strides)
+        if (memory := CupyMemory.of(value)) is None:
+            return None
+        return DevicePlace(memory.key, _offset(value), value.dtype, value.shape, value.strides)
 
 
 class _Random:
@@ -125,9 +126,9 @@ class _Random:
         return None
 
 
-def _fault_in(error: BaseException) -> Fault | None:
+def _fault_in(error: BaseException) -> Cause | None:
     is_of_cuda = isinstance(error, cupy.cuda.runtime.CUDARuntimeError)
-    return Fault.DEVICE if is_of_cuda and getattr(error, "status", 0) in _OF_HARDWARE else None
+    return Cause.DEVICE if is_of_cuda and getattr(error, "status", 0) in _OF_HARDWARE else None
 
 
 adapt("cupy.ndarray", Adapter(_Array(), digest=lambda one: checksum(one.get()), size=lambda one: one.nbytes))

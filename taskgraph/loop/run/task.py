@@ -19,6 +19,7 @@ from taskgraph.loop.run.scheduler import Scheduler
 from taskgraph.loop.run.trail import Trail
 from taskgraph.loop.state.packed import Large, Places
 from taskgraph.program.context import Context
+from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.program.framework import LARGE_STATE, Framework, SavedParts, Stored
 from taskgraph.program.task import Task
 from taskgraph.protocol.quiescence import Quiescence
@@ -66,7 +67,8 @@ class LoopTask(Runner, Task):
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
         """Take part in the next epoch, from boundary to boundary. The last task of each rank runs all of them."""
         if epoch and self._rehearses:
-            parts = [bytearray(part.tobytes("A") if isinstance(part, np.ndarray) else part) for part in self._save()]
+            on_host = (part.copy() if isinstance(part, DeviceMemory) else part for part in self._save())
+            parts = [bytearray(part.tobytes("A") if isinstance(part, np.ndarray) else part) for part in on_host]
             self._load(parts, False)
         self._ctx, self._epoch = ctx, epoch
         self._note_position(epoch)

@@ -133,7 +133,7 @@ class SharedMemory(Protocol):
 
 
 class Cursor(Protocol):
-    """Saves where a loop over `taskgraph.steps` is in an iterable of a library, so that a resume draws no item again."""
+    """Saves where a loop over `taskgraph.steps` is in an iterable, so that a resume draws no item again."""
 
     def place(self, items: Iterator[Any]) -> bytes:
         """Return where the iterator of the loop is."""
@@ -142,7 +142,7 @@ class Cursor(Protocol):
         """Return an iterator at a place. None: the items have to be drawn again, and the user has been told."""
 
 
-class Fault(Enum):
+class Cause(Enum):
     """What has failed when a library raises an exception, if it is not the program. The surest comes first."""
 
     DEVICE = auto()
@@ -266,7 +266,7 @@ class Libraries:
     trackers: dict[str, Tracker] = field(default_factory=dict)
     with_own_communicators: list[str] = field(default_factory=list)
     cursors: list[Callable[[Iterable[Any]], Cursor | None]] = field(default_factory=list)
-    faults: list[Callable[[BaseException], Fault | None]] = field(default_factory=list)
+    faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
 
 
@@ -311,6 +311,12 @@ def begin_steps() -> None:
     global _is_for_steps
     _is_for_steps = True
     forget_all()
+    for call in at_first_loop:
+        call()
+
+
+at_first_loop: list[Callable[[], object]] = []
+"""What `begin_steps` calls."""
 
 
 def give(cls: type | str, adapter: Adapter) -> None:

@@ -15,20 +15,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import DeviceFailed
-from taskgraph.loop.state.adapter import Fault, libraries
+from taskgraph.loop.state.adapter import Cause, libraries
 from taskgraph.loop.state.kind import Reduced
 from taskgraph.loop.state.packed import ArrayContent
 from taskgraph.program.device_memory import DeviceMemory
 
 
-def fault_of(error: BaseException | None) -> Fault | None:
+def fault_of(error: BaseException | None) -> Cause | None:
     """Return what has failed, given an exception or one that it has caused. None: the program has."""
     seen: list[BaseException] = []
     while error is not None and not any(error is one for one in seen):
         seen.append(error)
         error = error.__cause__ or error.__context__
     found = {judge(one) for one in seen for judge in libraries.faults}
-    return next((fault for fault in Fault if fault in found), None)
+    return next((fault for fault in Cause if fault in found), None)
 
 
 class Readable(DeviceMemory):
@@ -42,7 +42,7 @@ class Readable(DeviceMemory):
         try:
             self._read_into(target)
         except Exception as error:
-            if fault_of(error) is Fault.DEVICE:
+            if fault_of(error) is Cause.DEVICE:
                 raise DeviceFailed(error) from error
             raise
 

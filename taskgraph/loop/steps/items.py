@@ -116,7 +116,7 @@ class _Numbers(Items):
 
 
 class _Stateful(Items):
-    """Items of an object with `state_dict` and `load_state_dict`, such as torchdata's `StatefulDataLoader`."""
+    """Items of an object with `state_dict` and `load_state_dict`."""
 
     def begin(self) -> Iterator[Any]:
         return iter(self._source)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
-from typing import Literal
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Literal
 
 from taskgraph.backends.processes import Process
-from taskgraph.config import Placement
+from taskgraph.config import Config, Placement
 from taskgraph.ids import Host, Rank
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
@@ -50,6 +51,8 @@ class KeeperSpec:
         Whether the job writes checkpoints, so that it can stop early.
     ends_launcher
         Whether the keeper has to end the launcher if all ranks of this host have died, because it would return 0.
+    for_rescue
+        The options with which another process can write the snapshots as a checkpoint. Empty: none can.
     """
 
     job: str
@@ -68,6 +71,11 @@ class KeeperSpec:
     supervisor: Process | None = None
     writes_checkpoints: bool = False
     ends_launcher: bool = False
+    for_rescue: Mapping[str, Any] = field(default_factory=dict)
+
+    def config_for_rescue(self) -> Config:
+        """Return these options."""
+        return Config(**{**self.for_rescue, "inputs": tuple(map(tuple, self.for_rescue["inputs"]))})
 
     @property
     def attempt(self) -> SupervisedAttempt | None:

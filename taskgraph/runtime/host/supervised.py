@@ -30,6 +30,7 @@ from taskgraph.protocol.attempts import attempt_id_of
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import Pulse
+from taskgraph.protocol.relaunch import HostFailure
 from taskgraph.runtime.host.directory import machine, remove_private
 from taskgraph.runtime.host.user_directory import check_private
 
@@ -132,6 +133,14 @@ class SupervisedAttempt:
     def lost(self, why: str) -> None:
         """Record why all ranks of this attempt are ended, although the job is not over."""
         self._write("lost", why)
+
+    def failed_on(self, failure: HostFailure) -> None:
+        """Record on which host a device has failed."""
+        self._write("failure", json.dumps(failure))
+
+    def uses_devices(self) -> None:
+        """Record that the program computes on devices, which ranks cannot share."""
+        self._write("devices", "")
 
     def paused(self) -> None:
         """Record that the job has ended this attempt at a boundary, as the supervisor has asked."""

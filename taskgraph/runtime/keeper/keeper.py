@@ -17,6 +17,7 @@ import os
 import signal
 import tempfile
 import time
+from functools import partial
 from importlib import import_module
 
 from taskgraph._native.exit_guard import demand_exit
@@ -35,6 +36,7 @@ from taskgraph.protocol import keeper_phases
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.keeper_phases import Fact, KeeperAction, KeeperPhase
+from taskgraph.protocol.relaunch import HostFailure
 from taskgraph.protocol.tombstone import Evidence, RunningCode
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
@@ -334,7 +336,7 @@ class Keeper:
         self._sidecar = Sidecar(
             coordinator,
             sidecar_id,
-            on_end=self._on_end,
+            on_end=partial(self._on_end, failover=failover),
             rank_status=self._rank_status,
             periodic=[lease, *departures * (self._spec.placement == "steps")],
             recovery=recovery,
@@ -353,8 +355,10 @@ class Keeper:
 
         return EtcdCoordinator(access.within(_OPERATION_S), self._spec.job, self._spec.attempt_id)
 
-    def _on_end(self, ending: Ending) -> None:
+    def _on_end(self, ending: Ending, failover: Failover) -> None:
         """Receive the end of the job; called in the sidecar's thread."""
+        if self._spec.attempt is not None and ending.is_of_device and ending.rank is not None and failover.newest:
+            self._spec.attempt.failed_on(HostFailure(failover.newest.host_of[ending.rank], ending.message, True))
         if self._spec.attempt is not None and ending.is_asked_for and ending.epoch is not None:
             self._spec.attempt.paused()
         elif self._spec.attempt is not None and ending.lost and self._spec.placement == "steps":

@@ -103,6 +103,7 @@ class Leader:
             hosts=self._hosts,
             ranks=first.first_ranks if first.has_state else None,
             torch=self._plan.torch,
+            relaunches=ATTEMPTS - 1,
         )
         limit, hang_timeout_s = ATTEMPTS - 1 - first.number, self._plan.hang_timeout_s
         self._supervisor = Supervisor(launch, limit, self._say, hang_timeout_s=hang_timeout_s, orchestrator=self._hosts)

@@ -22,6 +22,9 @@ from taskgraph.runtime.pod.notice import PodNotice
 from taskgraph.runtime.pod.plan import PodPlan
 from taskgraph.runtime.pod.worker import work
 
+_DRIVER = "/usr/local/nvidia/lib64"
+"""Where GKE mounts the driver of the GPUs. Only images of NVIDIA look there by themselves."""
+
 
 def run_pod(plan: PodPlan, say: Callable[[str], None]) -> int:
     """Do the work of this pod, and return its exit status.
@@ -48,4 +51,6 @@ def _complete_environment() -> None:
         os.environ["HOME"] = tempfile.gettempdir()
     for name, value in {"SHELL": "/bin/sh", "USER": "taskgraph", "PYTHONHASHSEED": "0"}.items():
         os.environ.setdefault(name, value)
+    if os.path.isdir(_DRIVER) and _DRIVER not in (libraries := os.environ.get("LD_LIBRARY_PATH", "")).split(":"):
+        os.environ["LD_LIBRARY_PATH"] = f"{libraries}:{_DRIVER}".removeprefix(":")
     os.environ[AGENT] = " ".join(map(str, Process.current()))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from taskgraph.errors import CheckpointError, GraphError, TaskgraphError, TransportError
+from taskgraph.errors import CheckpointError, DeviceFailed, GraphError, Interrupted, TaskgraphError, TransportError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.ending import Ending
 
@@ -38,7 +38,8 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
         status=status,
         message=message,
         details=users_traceback(error),
-        lost=isinstance(error, CheckpointError | TransportError),  # the next attempt has other connections, or files
+        lost=isinstance(error, CheckpointError | TransportError | Interrupted),  # the next attempt starts these anew
+        is_of_device=isinstance(error, DeviceFailed),
         rank=rank,
         task=task,
         epoch=epoch,

@@ -137,6 +137,11 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
     return inherited
 
 
+def look_at(directory: HostDir, attempt: SupervisedAttempt) -> InheritedSnapshots:
+    """Return the snapshots in the directory of an earlier attempt, and leave them there. None can be added later."""
+    return _read(directory, attempt, _recorded_commit(directory), _newest_epoch(directory))
+
+
 def pass_on(directory: HostDir, commit_point: CommitPoint) -> None:
     """Record the newest commit of earlier attempts in the commit records of this one."""
     commits = CommitRecords.open(directory.commits)

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from taskgraph.backends import etcd_bridge
+from taskgraph.backends.checkpoint_place import locate
 from taskgraph.backends.commit_record import CommitRecords
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.launcher import launchers, returns_0_without_ranks
@@ -141,7 +142,17 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
         supervisor=None if site.attempt is None else site.attempt.supervisor(),
         etcd=_etcd_part(config, site),
         several_machines=site.machine_count > 1,
+        for_rescue=_for_rescue(config),
     )
+
+
+def _for_rescue(config: Config) -> dict[str, object]:
+    if config.checkpoint is None or config.placement != "steps":
+        return {}
+    place = locate(config.checkpoint, os.environ)
+    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s"
+    url = place.path if place.is_local else config.checkpoint  # the program may have changed its directory
+    return {name: getattr(config, name) for name in names} | {"checkpoint": url}
 
 
 def _etcd_part(config: Config, site: Site) -> EtcdPart:

@@ -88,7 +88,7 @@ class TaskFiles:
             return None
         if slots.verify(held) is Refusal.DAMAGED:
             raise CheckpointError(f"the snapshot of task {task} in shared memory does not match its checksum")
-        kept, contents = parts_of_file(self._parts[task], mapped.contents(), final=final)
+        kept, contents = parts_of_file(self._parts.get(task, ()), mapped.contents(), final=final)
         head = Head(
             job=self._store.job,
             num_tasks=self._num_tasks,

@@ -15,7 +15,7 @@ from taskgraph.backends.mpi_files import LeftFile
 from taskgraph.backends.processes import Process, alive
 from taskgraph.ids import Epoch, Host
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.relaunch import EndedAttempt
+from taskgraph.protocol.relaunch import EndedAttempt, HostFailure
 from taskgraph.runtime.host.directory import machine
 from taskgraph.runtime.host.supervised import DIGITS, SupervisedAttempt, read_note
 from taskgraph.runtime.host.user_directory import make_in_user_directory
@@ -106,6 +106,16 @@ class Attempt(SupervisedAttempt):
         """Return how often ranks have died on each host, up to this attempt."""
         attempts = (replace(self, number=number) for number in range(self.number + 1))
         return Counter(host for attempt in attempts for host in attempt._deaths())
+
+    def failure(self) -> HostFailure | None:
+        """Return the failure of a device that has ended this attempt, or None."""
+        text = read_note(self._file("failure"))
+        return HostFailure(*json.loads(text)) if text else None
+
+    @property
+    def has_devices(self) -> bool:
+        """Whether the program has computed on devices in any attempt."""
+        return any(self.directory.glob("*.devices"))
 
     def left_files(self) -> set[LeftFile]:
         """Return the files of MPI that the keepers of this attempt have left to its launcher."""

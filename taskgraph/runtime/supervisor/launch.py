@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
 from taskgraph.backends import slurm
@@ -66,6 +66,10 @@ class Launch:
         Whether ranks go on when one dies, if the launcher can do that. None: unless that costs a fast network.
     uses_srun
         Whether ``srun`` starts the ranks, in place of the launcher of the MPI.
+    relaunches
+        The maximum number of relaunches, which torchrun tells its workers.
+    left_out, has_devices
+        What the attempts so far have shown: the hosts to do without, and whether the ranks need a device each.
     """
 
     program: Sequence[str]
@@ -77,6 +81,9 @@ class Launch:
     torch: bool = False
     ulfm: bool | None = None
     uses_srun: bool = False
+    relaunches: int = 0
+    left_out: set[str] = field(default_factory=set)
+    has_devices: bool = False
 
     # ---- where ----
 
@@ -187,8 +194,8 @@ class Launch:
         counts = {host: sum(deaths[one] for one in deaths if is_same_host(host, without_node(one))) for host in slots}
         needed = () if pulse is not None and pulse.has_copies else alive or before.ranks_of  # for their snapshots
         suspects = [host for host in slots if counts[host] >= SUSPECT and not (host in needed or is_this_machine(host))]
-        return place(
-            slots,
+        plan = place(
+            self.room(slots),
             max(first_ranks, most),
             before=before.ranks_of,
             spares=self.spare_hosts,
@@ -197,6 +204,20 @@ class Launch:
             needs_all=needs_all,
             spreads=self._spreads,
         )
+        return replace(plan, slots=slots)
+
+    def room(self, slots: Mapping[str, int]) -> dict[str, int]:
+        """Return how many ranks each of some hosts can take without sharing, given their slots."""
+        usable = {host: count for host, count in slots.items() if host not in self.left_out}
+        return {host: min(count, self._devices(host)) if self.has_devices else count for host, count in usable.items()}
+
+    def fits_devices(self, plan: Plan) -> bool:
+        """Return whether no ranks of a plan have to share a device. NCCL would refuse them."""
+        return not self.has_devices or all(ranks <= self._devices(host) for host, ranks in plan.ranks_of.items())
+
+    def _devices(self, host: str) -> int:
+        """Return for how many ranks a host is known to have devices."""
+        return self.first.ranks_of.get(host) or max(self.first.ranks_of.values())
 
     # ---- how ----
 
@@ -209,6 +230,18 @@ class Launch:
     def _threads(self) -> int:
         counts = (self.environ.get(name, "") for name in ("SLURM_CPUS_PER_TASK", "OMP_NUM_THREADS"))
         return max(next((int(count) for count in counts if count.isdecimal()), 1), 1)
+
+    def _exceeds_cores(self, plan: Plan) -> bool:
+        """Return whether the ranks of a host need more cores than Slurm has given. It counts each hardware thread."""
+        if self.allocation is None:
+            return False
+        cores = self.allocation.cores * self._cores // (os.cpu_count() or 1)
+        return max(plan.ranks_of.values()) * self._threads > cores
+
+    @cached_property
+    def _mpi_of_srun(self) -> list[str]:
+        is_chosen = any(option.startswith("--mpi") for option in self.options)
+        return [] if is_chosen else slurm.mpi_option(built_with().name, self.environ)
 
     @cached_property
     def for_network(self) -> str:
@@ -231,7 +264,9 @@ class Launch:
             return "--launcher srun" if self.uses_srun else "--no-ulfm"
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
 
-    def command(self, plan: Plan, *, is_again: bool = False, uses_steps: bool = False) -> Command:
+    def command(
+        self, plan: Plan, *, is_again: bool = False, uses_steps: bool = False, errand: Sequence[str] = ()
+    ) -> Command:
         """Return the command that starts an attempt.
 
         Parameters
@@ -241,6 +276,8 @@ class Launch:
         uses_steps
             Whether the program is known to use `taskgraph.steps`. ULFM saves nothing then, and its ranks would wait
             for one that dies before it reaches the loop.
+        errand
+            A program to start in place of the user's.
         """
         allocation, cpus = self.allocation, os.cpu_count() or 1
         # The launcher finds these hosts by itself, and the user's options place the ranks on them.
@@ -259,15 +296,19 @@ class Launch:
             is_here=is_listed and all(map(is_this_machine, plan.ranks_of)),
             in_slurm=allocation is not None,
             again=is_again,
+            is_unbound=self.torch or self._exceeds_cores(plan),
         )
         if self.is_on_this_machine:
             where = replace(where, slots={})
         options, environ = self._listed.others, {**self.environ, "TASKGRAPH_SUPERVISED": ""}
         program = preloading(self.program, self.environ)
-        program = as_under_torchrun(program, where, self.environ) if self.torch else program
+        if self.torch:
+            program = as_under_torchrun(program, plan.ranks_of, options, self.relaunches, self.environ)
+        program = errand or program
         if self.uses_srun:
             if allocation is None:
                 raise UsageError("--launcher srun works only in a Slurm job: start it by sbatch or salloc")
+            options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
             line = srun_line(slurm.find_srun(self.environ), plan.ranks_of, self._threads, options, program)
             return Command(line, False, where.is_crowded)
         ulfm = not (uses_steps or self.without_ulfm)

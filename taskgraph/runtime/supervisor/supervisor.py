@@ -21,10 +21,12 @@ from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.protocol.strength import Plan, changes
 from taskgraph.record.commands import STOPPED_BY_USER
+from taskgraph.runtime.host.early_failures import take_failures
 from taskgraph.runtime.host.stale_runs import remove_stale_runs
 from taskgraph.runtime.host.start_cleanup import killed_ranks, wait_for_orphans
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start import inheritance
+from taskgraph.runtime.supervisor.aftermath import Aftermath, LacksHosts
 from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.hang import HangWatch
 from taskgraph.runtime.supervisor.launch import Launch
@@ -88,6 +90,7 @@ class Supervisor:
         self._ended_at: float | None = None
         self._stop_request = StopRequest()
         self._attempts: list[EndedAttempt] = []
+        self._aftermath = Aftermath(launch, say)
         self.was_stopped_by_user = False
         """Whether ``taskgraph stop`` has ended the job."""
 
@@ -104,7 +107,10 @@ class Supervisor:
             if (allocation := self._launch.allocation) is not None and len(allocation.slots) > 1:
                 undo.enter_context(sweeping(allocation.slots, attempt.supervisor_id, self._launch.environ))
             while True:
-                outcome = self._try(attempt)
+                try:
+                    outcome = self._try(attempt)
+                except LacksHosts as error:
+                    return self._give_up(GiveUp(1, str(error)), is_of_hardware=True)
                 if isinstance(outcome, Done):
                     self._wait_for_keepers(attempt)
                     self.was_stopped_by_user = STOPPED_BY_USER in outcome.why
@@ -114,8 +120,7 @@ class Supervisor:
                         self._say(f"the job has {how}: {outcome.why}")
                     return outcome.status
                 if isinstance(outcome, GiveUp):
-                    self._say(outcome.why)
-                    return outcome.status
+                    return self._give_up(outcome, is_of_hardware=self._attempts[-1].has_lost_device)
                 was_paused, attempt = attempt.latest_job().is_paused, attempt.next()
                 if not was_paused:
                     attempt.note_cause(outcome.why)
@@ -125,6 +130,11 @@ class Supervisor:
     def running(self) -> Running | None:
         """The current attempt, or between two attempts the last one."""
         return self._running
+
+    @property
+    def broken_hosts(self) -> list[str]:
+        """The hosts whose devices are broken. Another run should do without them."""
+        return self._aftermath.broken
 
     def receive(self, number: int) -> None:
         """Act as if this process had got a signal. Any thread may call this."""
@@ -141,7 +151,8 @@ class Supervisor:
             replacement = self._replacement = Replacement(
                 self._launch, running, self._say, takes_all=self._orchestrator is not None
             )
-            self._attempts.append(replace(self._wait(running, replacement), lost_host=self._has_lost_host(running)))
+            ended = replace(self._wait(running, replacement), lost_host=self._has_lost_host(running))
+            self._attempts.append(replace(ended, failure=self._aftermath.failure_in(running, ended)))
             self._retired.append(running)
             if not attempt.latest_job().is_paused:
                 replacement.cancel()
@@ -170,12 +181,16 @@ class Supervisor:
         if self._orchestrator is not None and last is not None:
             self._orchestrator.wait_for_hosts()
         before, pulse = (first, None) if last is None else (last.plan, last.attempt.latest_job().last_pulse())
-        deaths = attempt.deaths_by_host()
+        deaths, self._launch.has_devices = attempt.deaths_by_host(), attempt.has_devices
+        if last is not None:
+            self._aftermath.leave_out_broken(self._attempts, last)
         plan = self._launch.plan(before, attempt.first_ranks, pulse, deaths, needs_all=attempt.has_state)
         if first.slots.keys() - plan.slots.keys() and len(plan.slots) < len(first.slots):
             self._say(f"{len(plan.slots)} of {len(first.slots)} hosts answer: {', '.join(plan.slots) or 'none'}")
         if not plan.ranks:
             raise TaskgraphError(f"none of the hosts answers: {', '.join(first.slots)}")
+        if not self._launch.fits_devices(plan):
+            raise LacksHosts(f"the hosts that are left have too few devices for {plan.ranks} ranks")
         if news := changes(before, plan):
             self._say(news)
         return plan
@@ -234,6 +249,14 @@ class Supervisor:
 
     # ---- the end ----
 
+    def _give_up(self, outcome: GiveUp, *, is_of_hardware: bool) -> int:
+        """Save what the hosts hold, and return the status of the run."""
+        self._say(outcome.why)
+        saved = None if self._running is None or self._wish.at_once else self._aftermath.save(self._running)
+        if is_of_hardware and not self._wish.end:
+            return self._aftermath.status_after_fault(self._attempts, saved)
+        return outcome.status
+
     def _end_retired(self) -> None:
         while self._retired:
             self._retired.pop().end(1.0)
@@ -255,6 +278,7 @@ class Supervisor:
                 inheritance.end_all(directory)
                 inheritance.remove(directory)
         with suppress(OSError):  # ranks that were ended while they started, as those of a replacement, had no keeper
+            take_failures(attempt.supervisor_id)
             wait_for_orphans(shared_memory(), LEAVE_S)
             remove_stale_runs(shared_memory())
 

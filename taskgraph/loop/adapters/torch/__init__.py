@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from taskgraph.loop.adapters.torch import accelerators, cursor, workers
-from taskgraph.loop.state import patches
 from taskgraph.loop.adapters.torch.distributed import DistributedTensor, FullySharded, Replicated, reduce_distributed
 from taskgraph.loop.adapters.torch.tensors import (
     Storages,
@@ -19,6 +18,7 @@ from taskgraph.loop.adapters.torch.tensors import (
     state_of_module,
     torch,
 )
+from taskgraph.loop.state import patches
 from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, adapt_for_steps, libraries, option
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.kinds import HANDLE

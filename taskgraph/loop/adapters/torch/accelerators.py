@@ -6,7 +6,7 @@ import re
 from importlib import import_module
 from typing import Any
 
-from taskgraph.loop.state.adapter import Fault
+from taskgraph.loop.state.adapter import Cause
 
 torch: Any = import_module("torch")
 
@@ -33,7 +33,7 @@ _OF_OTHERS = re.compile(
 """A timeout of gloo, and the death of a worker by a signal from outside."""
 
 
-def fault_in(error: BaseException) -> Fault | None:
+def fault_in(error: BaseException) -> Cause | None:
     """Return what has failed if PyTorch raises an exception. None: the program."""
     if not isinstance(error, RuntimeError) or isinstance(error, torch.OutOfMemoryError):
         return None
@@ -41,9 +41,9 @@ def fault_in(error: BaseException) -> Fault | None:
     if _OF_PROGRAM.search(text):
         return None
     if _OF_HARDWARE.search(text) or isinstance(error, getattr(torch, "AcceleratorError", ())):
-        return Fault.DEVICE
+        return Cause.DEVICE
     is_of_group = isinstance(error, getattr(torch.distributed, "DistError", ()))
-    return Fault.UNKNOWN if is_of_group or _OF_OTHERS.search(text) else None
+    return Cause.UNKNOWN if is_of_group or _OF_OTHERS.search(text) else None
 
 
 def _devices() -> Any:

@@ -144,7 +144,7 @@ def _of_progress(name: str) -> property:
     return property(lambda batches: getattr(batches.progress, name), assign)
 
 
-class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # type: ignore[misc, name-defined]
+class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # type: ignore[misc]
     """The iterator. After a restore it has no workers until the program uses it.
 
     Attributes
