@@ -25,7 +25,7 @@ Placement = Literal["buddy", "dedicated", "steps"]
 """``"steps"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
-Resuming = Literal["auto", "never", "require", "changed"]
+Resuming = Literal["auto", "never", "require", "changed", "keep"]
 Inputs: TypeAlias = tuple[tuple[str, str], ...]
 """What the results of a driver depend on: the path of each entry, and a text that is the same for equal values."""
 
@@ -38,7 +38,7 @@ _CHOICES = {
     "waiting": Waiting,
     "resume": Resuming,
 }
-_SWITCHES = ("rehearse", "list_state", "watch")
+_SWITCHES = ("rehearse", "list_state", "watch", "strict")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -48,7 +48,7 @@ class CheckPlan(NamedTuple):
     Attributes
     ----------
     run
-        0: the run that writes the checkpoint. Later ones resume from it.
+        0: the run that writes the checkpoint. 1 and 2 resume from it. 3 is undisturbed, like the first.
     steps
         The number of steps or epochs before the checkpoint, and after it.
     job
@@ -61,6 +61,21 @@ class CheckPlan(NamedTuple):
     steps: int
     job: int
     directory: str
+
+    @property
+    def writes(self) -> bool:
+        """Whether this run begins at the beginning, and writes a checkpoint."""
+        return self.run in (0, 3)
+
+    @property
+    def store(self) -> str:
+        """The place of the checkpoint."""
+        return f"{self.directory}/store"
+
+    @property
+    def kept(self) -> str:
+        """Where a program with `taskgraph.steps` leaves a copy of that place, since it may write later checkpoints."""
+        return f"{self.directory}/kept"
 
     def encode(self) -> str:
         """Return the value of the option ``check``."""
@@ -76,8 +91,8 @@ class CheckPlan(NamedTuple):
 
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
-        store = {"checkpoint": f"{self.directory}/store", "checkpoint_every": "auto", "checkpoint_every_s": None}
-        return store | {"resume": "auto", "rehearse": 0, "faults": "", "progress": "off", "record": None}
+        store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None}
+        return store | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": "", "progress": "off", "record": None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,17 +125,21 @@ class Config:
     """Where to write checkpoints: a path, or any URL that fsspec supports, the same place for all ranks; None: no
     checkpoints."""
     checkpoint_every: int | Literal["auto"] = "auto"
-    """Number of epochs between two checkpoints, a multiple of `protect_every`; ``"auto"``: the interval with the least
+    """Number of epochs between two checkpoints, a multiple of `protect_every`, or of the outermost steps of
+    `taskgraph.steps`; ``"auto"``: the interval with the least
     expected loss of time, computed from the measured cost of a checkpoint and `mtbf_s`. `from_env` takes a time, such
     as ``"10m"``, for `checkpoint_every_s`."""
     checkpoint_every_s: float | None = None
     """Time between two checkpoints, in seconds, 0.1 to 1e9; None: `checkpoint_every` decides."""
+    keep_checkpoints: int = 2
+    """Number of checkpoints to keep, 2 to 10000: the newest two, and others that are spread over the run."""
     checkpoint_timeout_s: float = 60.0
     """How long to try again when the store fails while the job starts or reads a checkpoint, in seconds, 0 to 86400."""
     resume: Resuming = "auto"
     """``"auto"``: resume from the newest complete checkpoint of this job, if there is one and the job has not finished
     or now has more epochs; ``"require"``: resume, whichever user wrote the checkpoint, or fail if there is none;
-    ``"changed"``: like ``"auto"``, although the inputs differ; ``"never"``: start from the beginning."""
+    ``"changed"``: like ``"auto"``, although the inputs differ; ``"keep"``: like ``"auto"``, and after an edit data that
+    `taskgraph.steps` finds drawn anew keeps its saved value; ``"never"``: start from the beginning."""
     inputs: Inputs = ()
     """What else the results depend on. The job does not resume from a checkpoint that was made with other inputs. This
     option cannot be set in the environment."""
@@ -134,6 +153,8 @@ class Config:
     """Expected time between two failures that only a checkpoint survives, in seconds, 1 to 1e9."""
     seed: int = 0
     """Seed of every ``ctx.rng``, at least 0."""
+    strict: int = 0
+    """1: a job with `taskgraph.steps` ends with an error as soon as it is not protected."""
     rehearse: int = 0
     """1: before each step or epoch, build each task anew and restore it, as a failure would. For a graph program this
     works in one process only."""
@@ -218,6 +239,7 @@ class Config:
         self._bound("stall_timeout_s", 0, 86400)
         if self.max_lost_s is not None:
             self._bound("max_lost_s", 0.1, 1e9)
+        self._bound("keep_checkpoints", 2, 10_000)
         self._bound("mtbf_s", 1, 1e9)
         self._bound("outputs_limit_mb", 0, 2**40)
         paths = self.outputs if isinstance(self.outputs, tuple) else [self.outputs] * (type(self.outputs) is not bool)

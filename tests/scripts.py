@@ -45,6 +45,10 @@ def die_once(name="", rank=1):
     if comm.rank == rank and once(name):
         os.kill(os.getpid(), signal.SIGKILL)
 
+def stop_at(last, step):
+    if step == last and comm.rank == 0 and "JOB_STOPS" in os.environ:
+        os.kill(os.getpid(), signal.SIGUSR1)
+
 def say(*values):
     if comm.rank == 0:
         print(*values, flush=True)
@@ -77,6 +81,18 @@ def run(script, *arguments, **options):
     with start(script, *arguments, **options) as job:
         done = job.finish(LIMIT_S)
     return dataclasses.replace(done, stdout=re.sub(_OF_HYDRA, "", done.stdout))
+
+
+def stopped_and_resumed(script, edit=None, *, env=None, then=None, status=0, **options):
+    """Run a script as one process up to its `stop_at`, and then to its end. `edit` and `then` change the second run."""
+    options = {"ranks": None, "checkpoint": "saved"} | options
+    first = run(script, env=(env or {}) | {"JOB_STOPS": ""}, **options)
+    assert first.status == 75, first
+    if edit is not None:
+        script.write_text(script.read_text().replace(*edit))
+    second = run(script, env=(env or {}) | (then or {}), **options)
+    assert second.status == status, second
+    return first, second
 
 
 def files_in(folder):

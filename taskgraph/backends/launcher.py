@@ -113,6 +113,11 @@ def detect(environ: Mapping[str, str]) -> Launched | None:
     return None
 
 
+def rank_in(environ: Mapping[str, str]) -> int | None:
+    """Return the number of the rank that has an environment, or None."""
+    return next((int(environ[one.rank]) for one in _FAMILIES if environ.get(one.rank, "").isdigit()), None)
+
+
 def launchers(process: Process) -> tuple[Process, ...]:
     """Return the launcher processes on this machine that started a rank, the nearest first.
 

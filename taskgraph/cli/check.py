@@ -10,11 +10,13 @@ from collections.abc import Iterator, Sequence
 
 import click
 
+from taskgraph.backends.driver_source import shows_steps
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.run import program
 from taskgraph.cli.times import Seconds
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
+from taskgraph.record.words import counted
 from taskgraph.testing.check import Check, CheckRecord, Difference, Findings
 
 LOST, UNDECIDED = 1, 3
@@ -37,45 +39,64 @@ class _Check(DriverCommand):
 
 
 @click.command(cls=_Check, options_metavar="[OPTIONS] DRIVER.PY [ARGUMENTS]")
-@click.option("-n", "tasks", type=click.IntRange(1), help="Number of tasks, if the program does not say.")
+@click.option("-n", "tasks", type=click.IntRange(1), help="Ranks of tg.steps; else tasks, if the program does not say.")
+@click.option("--torch", is_flag=True, help="Set the variables of torchrun, as taskgraph run does.")
 @click.option("--steps", default=10, show_default=True, type=click.IntRange(1), help="Steps before the checkpoint.")
-@click.option("--ignore", multiple=True, metavar="PATH", help="A value that may differ, such as a measured time.")
+@click.option(
+    "--ignore", multiple=True, metavar="PATH", help="A value or a file that may differ, such as a measured time."
+)
 @click.option("--job", default=1, show_default=True, type=click.IntRange(1), help="Which job of the program to check.")
 @click.option("--timeout", default="10m", show_default=True, type=Seconds(0), help="The time that each run may take.")
 @click.pass_context
-def check(ctx: click.Context, tasks: int | None, steps: int, ignore: Sequence[str], job: int, timeout: float) -> None:
+def check(
+    ctx: click.Context, tasks: int | None, torch: bool, steps: int, ignore: Sequence[str], job: int, timeout: float
+) -> None:
     """Tell whether a checkpoint has all the state of a driver.
 
     The driver runs for twice the steps or epochs, with a checkpoint in the middle, in a temporary place. Then a fresh
-    process resumes from there, and the values of both runs are compared in each step. So the driver writes its files
-    two or three times. Its own checkpoints are not touched.
+    process resumes from there, and the values of both runs are compared in each step. With tg.steps, so are what the
+    steps print and the files that they write. The driver runs two to four times. Its own checkpoints are not touched.
 
-    The exit status is 0 if the values are the same, 1 if state is lost or the driver fails, and 3 if the driver does
-    not repeat itself.
+    The exit status is 0 if all is the same, 1 if state is lost, or the driver is not protected or fails, and 3 if the
+    driver does not repeat itself.
     """
     command = program(ctx.obj)
     if not command:
         raise click.UsageError("no driver: name a Python file, or write the command after a double dash")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # leaves the `with` blocks: ends the run
     environ = dict(os.environ) | ({} if tasks is None else {"TASKGRAPH_NUM_TASKS": str(tasks)})
-    with tempfile.TemporaryDirectory(prefix="taskgraph-check-") as directory:
-        plan = CheckPlan(0, steps, job, directory)
-        try:
-            found = Check(command=command, plan=plan, timeout_s=timeout, ignore=ignore, environ=environ).run()
-        except (TaskgraphError, OSError) as error:
-            raise click.ClickException(str(error)) from error
+
+    def checked(*, is_launched: bool) -> Findings:
+        ranks = (tasks or 1) if is_launched else 1
+        launch = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), "--no-ulfm", "--relaunches=0"]
+        words = [*launch, *["--torch"] * torch, "--", *command] if is_launched else command
+        with tempfile.TemporaryDirectory(prefix="taskgraph-check-") as directory:
+            plan = CheckPlan(0, steps, job, directory)
+            return Check(command=words, plan=plan, timeout_s=timeout, ignore=ignore, ranks=ranks, environ=environ).run()
+
+    try:
+        is_launched = torch or ((tasks or 1) > 1 and shows_steps(command))
+        found = checked(is_launched=is_launched)
+        if found.first.uses_steps and (tasks or 1) > 1 and not is_launched:
+            found = checked(is_launched=True)
+    except (TaskgraphError, OSError) as error:
+        raise click.ClickException(str(error)) from error
     click.echo("\n".join(_report(found)))
-    sys.exit(LOST if found.lost else UNDECIDED if found.unrepeatable else 0)
+    sys.exit(LOST if found.lost or found.results or found.first.gaps else UNDECIDED if found.unrepeatable else 0)
 
 
 def _report(found: Findings) -> Iterator[str]:
     first = found.first
+    if first.gaps:
+        yield from (f"NOT PROTECTED: {text}" for text in first.gaps[:_MOST])
+        return
     yield _costs(first)
-    if found.lost:
-        yield from ("", "LOST STATE: these values differ after a resume", *_lines(found.lost), "", _WAYS_OUT)
+    if found.lost or found.results:
+        results = (f"  {text}" for text in found.results[:_MOST])
+        yield from ("", "LOST STATE: these values differ after a resume", *_lines(found.lost), *results, "", _WAYS_OUT)
     if found.unrepeatable:
         yield from ("", "UNDECIDED", *_lines(found.unrepeatable), "", _UNREPEATABLE)
-    is_wrong = bool(found.lost or found.unrepeatable)
+    is_wrong = bool(found.lost or found.results or found.unrepeatable)
     if at_once := [one for one in found.at_once if is_wrong or not one.is_opaque]:
         effect = "and may be the cause" if is_wrong else "but nothing else depends on them so far"
         yield from ("", f"These differ right after the resume, {effect}:", *_lines(at_once))
@@ -83,6 +104,9 @@ def _report(found: Findings) -> Iterator[str]:
         steps = list(next(iter(first.states.values()), ["the end"]))
         values = len({(task, path) for task, states in first.states.items() for one in states.values() for path in one})
         yield f"OK: {values} values are the same after a resume, from {steps[0]} to {steps[-1]}."
+        if first.uses_steps:
+            lines = counted(sum(map(len, first.printed)), "printed line")
+            yield f"So are {lines} and {counted(len(first.files), 'file')}."
         yield "The check cannot know of state that the program first uses later; --steps lets it go further."
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,10 +16,10 @@ from taskgraph.backends.checkpoint_values import bytes_of, describe, leaves
 from taskgraph.cli.export import arrays_of, writer_of
 from taskgraph.config import JOB_NAME
 from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError, UsageError
-from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of
+from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of, rewound
 from taskgraph.runtime.checkpoints.heartbeat import find_live, first_heartbeat
 from taskgraph.runtime.checkpoints.loading import load_checkpoint
-from taskgraph.runtime.checkpoints.values import Values
+from taskgraph.runtime.checkpoints.values import Values, read_summary
 
 _MOST_ROWS = 30
 
@@ -48,7 +48,46 @@ def list_(url: str, job: str | None) -> None:
             complete = [one for one in found.values() if isinstance(one, Manifest)]
             best = in_order(complete, finished)[:1]
             for name in _by_age(found, complete):
-                click.echo(_row(store.job, name, found[name], finished, bool(best) and best[0].name == name))
+                row = _row(store.job, name, found[name], finished, bool(best) and best[0].name == name)
+                step = _step(store, found[name])
+                click.echo(row if step is None else f"{row}, step {step}")
+
+
+def _step(store: CheckpointStore, found: Manifest | str) -> int | None:
+    """Return the step of a checkpoint of a loop."""
+    with suppress(CheckpointError):
+        summary = None if isinstance(found, str) or found.final else read_summary(store, found, 0)
+        return None if summary is None else summary.step
+    return None
+
+
+@checkpoint.command()
+@click.argument("url")
+@click.argument("to", metavar="NAME|STEP")
+@_job
+def rewind(url: str, to: str, job: str | None) -> None:
+    """Let the next run resume from an earlier checkpoint: one with this name, or the last one up to this step.
+
+    Nothing is removed until that run has written checkpoints of its own.
+    """
+    with _errors():
+        store, *others = _stores(url, job)
+        if others:
+            raise UsageError(f"{url} has the jobs {', '.join(one.job for one in (store, *others))}: name one by --job")
+        if (lives := find_live(store, first_heartbeat("", alone=True)).lives) is not None:
+            raise UsageError(f"job {store.job!r} is running {lives.describe()}: stop it first")
+        complete = [one for one in (_look(store, name) for name in store.names()) if isinstance(one, Manifest)]
+        steps = {one.name: _step(store, one) for one in complete}
+        places = {name: name.boundary if step is None else step for name, step in steps.items()}
+        early = [one for one in in_order(complete, set()) if to.isdecimal() and places[one.name] <= int(to)]
+        early = sorted((one for one in early if not one.final), key=lambda one: -places[one.name])
+        chosen = next(iter(early or [one for one in complete if str(one.name) == to]), None)
+        if chosen is None or chosen.final or not chosen.inputs:
+            raise UsageError(f"job {store.job!r} cannot go back to {to}: see taskgraph checkpoint list {url}")
+        store.complete(rewound(chosen, complete))
+        store.forget(chosen.origin)
+        where = f"{'epoch' if steps[chosen.name] is None else 'step'} {places[chosen.name]}"
+        click.echo(f"the next run of {store.job} resumes at {where}, from checkpoint {chosen.name}")
 
 
 def _by_age(names: Iterable[Name], complete: Sequence[Manifest]) -> list[Name]:
@@ -67,6 +106,8 @@ def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_bes
         return f"{star:1} {job:20} {name!s:40} {'-':>6} {'-':>14} {'-':20} {found}"
     written = datetime.fromtimestamp(found.written, UTC).strftime("%Y-%m-%d %H:%M:%S")
     state = "complete"
+    if found.after_error:
+        state += ", after an error"
     if found.origin in finished:
         state += ", final state" if found.final else ", of a finished job"
     return f"{star:1} {job:20} {name!s:40} {found.num_tasks:>6} {sum(found.sizes):>14} {written:20} {state}"

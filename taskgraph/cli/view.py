@@ -81,6 +81,7 @@ def as_json(job: Found, *, with_ranks: bool = False) -> dict[str, Any]:
         "checkpoint": record.checkpoint or None,
         "checkpoint_age_s": _age_s(job, record.checkpoint_at),
         "checkpoint_failure": record.checkpoint_failure and record.checkpoint_failure.text,
+        "not_protected": list(record.gaps),
         "failures": record.failures,
         "stragglers": slow and {"ranks": slow.ranks, "hosts": slow.hosts, "text": str(slow)},
     }
@@ -153,6 +154,8 @@ def _title(job: Found) -> Text:
 
 def _state(job: Found) -> Text:
     state = state_of(job)
+    if job.record.gaps and state == "running":
+        return Text("running, NOT PROTECTED", "bold red")
     return Text(f"silent for {_coarse(job.age_s)}" if state == "silent" else state, _STATES.get(state, ""))
 
 
@@ -161,6 +164,8 @@ def _facts(job: Found, slow: Stragglers | None) -> Iterator[tuple[str, Text]]:
     yield record.position.unit, _progress(job)
     if record.time.samples:
         yield "time", _text(f"{duration(record.running_s)}: {shares(record.time)}")
+    for text in record.gaps:
+        yield "", _text(f"NOT PROTECTED: {text}", "bold red")
     yield "snapshot", _saved(job, "boundary", record.snapshot_at)
     if record.checkpoint:
         yield "checkpoint", _saved(job, "checkpoint", record.checkpoint_at)

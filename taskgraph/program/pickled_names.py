@@ -74,6 +74,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("closed file", "loop.state.files._closed", "loop.state.files._closed"),
     ("open file", "loop.state.files._opened", "loop.state.files._opened"),
     ("constant", "loop.state.constants._constant", "loop.state.libraries.objects._constant"),
+    ("left out", "loop.state.entries.LeftOut", ""),
     ("make registered", "loop.state.register._make", ""),
     ("hooks", "loop.state.kind.Hooks", "loop.state.tensor_hooks.Table"),
     ("checked copy", "loop.state.kind.Checked", "loop.state.tables.Table"),

@@ -6,7 +6,8 @@
 3. A finished job is continued only if it now has more epochs, or if it is a loop and ``resume="require"``.
 4. Checkpoints of an abandoned history do not count (`taskgraph.protocol.history`).
 5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
-   newest, and never while another run that wrote it may be alive.
+   newest, and never while another run that wrote it may be alive. One that is written after an error does not count
+   as a newer one: it may hold the cause.
 6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. Only
    ``resume="never"`` starts from scratch over it.
 
@@ -21,7 +22,7 @@ import json
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
@@ -98,6 +99,8 @@ class Manifest:
     revision
         Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
         ``checkpoint=`` names (`taskgraph.backends.checkpoint_place`).
+    after_error
+        Whether it was written because an error has ended the job.
     """
 
     job: str
@@ -114,6 +117,7 @@ class Manifest:
     base: Name | None = None
     started: tuple[float, int] = (0.0, 0)
     revision: int = REVISION
+    after_error: bool = False
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -133,6 +137,7 @@ class Manifest:
                 "written": self.written,
                 "sizes": self.sizes,
                 "base": None if self.base is None else str(self.base),
+                "after_error": self.after_error,
             },
             separators=(",", ":"),
         ).encode()
@@ -189,6 +194,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         base=None if fields["base"] is None else Name.read(fields["base"]),
         started=started,
         revision=int(fields.get("revision", 0)),
+        after_error=bool(fields.get("after_error")),
     )
 
 
@@ -264,8 +270,13 @@ def is_extended(manifest: Manifest, epochs: int | None) -> bool:
 
 def number_of(run: str, manifests: Iterable[Manifest]) -> int:
     """Return the number of a run. A run takes the next number when it completes its first checkpoint."""
-    known = {one.name.run: one.number for one in manifests}
+    known = {one.name.run: one.number for one in sorted(manifests, key=lambda one: one.number)}
     return known.get(run, 1 + max(known.values(), default=0))
+
+
+def rewound(chosen: Manifest, manifests: Iterable[Manifest]) -> Manifest:
+    """Return the manifest that makes an earlier checkpoint the one to resume from."""
+    return replace(chosen, number=number_of("", manifests))
 
 
 def inputs_of(config: Config) -> Inputs:
@@ -285,7 +296,12 @@ def base_for_next(newest: Manifest, known: Mapping[Name, Manifest]) -> Name | No
 
 
 def to_remove(
-    there: Iterable[Name], complete: Iterable[Manifest], run: str, busy: Name | None, others: Set[str] = frozenset()
+    there: Iterable[Name],
+    complete: Iterable[Manifest],
+    run: str,
+    busy: Name | None,
+    others: Set[str] = frozenset(),
+    keep: int = KEEP,
 ) -> list[Name]:
     """Return the checkpoints, complete or not, that `run` may remove.
 
@@ -299,11 +315,16 @@ def to_remove(
         The checkpoint that is being written.
     others
         Other runs that may still be alive.
+    keep
+        How many to keep, apart from their bases.
     """
     ordered = _by_age(complete)
-    if len(ordered) < KEEP or ordered[0].name.run != run:
+    regular = [at for at, one in enumerate(ordered) if not one.after_error]
+    if len(regular) < KEEP or ordered[0].name.run != run or ordered[0].after_error:
         return []
-    kept = {name for one in ordered[:KEEP] for name in (one.name, one.base) if name is not None}
+    recent, older = ordered[: regular[KEEP - 1] + 1], [ordered[at] for at in regular[KEEP:]]
+    chosen = [*recent, *_spread(older, recent[-1], keep - KEEP)]
+    kept = {name for one in chosen for name in (one.name, one.base) if name is not None}
     newest = ordered[0].name
 
     def is_coming(name: Name) -> bool:
@@ -313,6 +334,17 @@ def to_remove(
     return [
         name for name in there if name not in kept and name != busy and name.run not in others and not is_coming(name)
     ]
+
+
+def _spread(older: list[Manifest], after: Manifest, count: int) -> list[Manifest]:
+    """Return at most so many of the checkpoints that lead to one, as evenly spread over the run as they allow."""
+    line = [after]
+    for one in older:  # a run that was rewound has left some behind
+        line += [one] * (one.origin == after.origin and one.name.boundary < line[-1].name.boundary)
+    while len(line) > count + 1:
+        boundaries = [*(one.name.boundary for one in line), 0]
+        del line[min(range(1, len(line)), key=lambda at: boundaries[at - 1] - boundaries[at + 1])]
+    return line[1:]
 
 
 def next_boundary(boundary: Epoch, ahead: int, every: int) -> Epoch:

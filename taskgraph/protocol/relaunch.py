@@ -125,6 +125,10 @@ class EndedAttempt:
         supervisor has ended it.
     killed_rank
         Whether it hung because a rank was killed while it started.
+    vanished
+        The ranks of this machine that were killed before any job, under a launcher that does not tell.
+    is_out_of_memory
+        Whether the kernel has killed a process of this machine for lack of memory during the attempt.
     lost_host
         Whether an orchestrator has taken away one of its hosts.
     failure
@@ -145,6 +149,8 @@ class EndedAttempt:
     interrupted: int = 0
     hung: bool = False
     killed_rank: bool = False
+    vanished: tuple[int, ...] = ()
+    is_out_of_memory: bool = False
     lost_host: bool = False
     failure: HostFailure | None = None
 
@@ -207,6 +213,7 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     what = "the job" if last.ending is None else "the program"
     who = f"the launcher {_ended(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
     reason = str(last.failure or last.loss) or f"{who} before {what} was over"
+    reason += "" if "lack of memory" in reason else _for_memory(last)
     fruitless = _fruitless(attempts)
     if fruitless >= FRUITLESS:
         why = f"{reason}; {fruitless} relaunches in a row made no progress{_suspects(attempts[-FRUITLESS:])}"
@@ -214,6 +221,10 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if len(attempts) > min(limit, ATTEMPTS - 1):
         return GiveUp(_failure(last), f"{reason}; the job has reached the limit of {len(attempts) - 1} relaunches")
     return Relaunch(reason)
+
+
+def _for_memory(last: EndedAttempt) -> str:
+    return ", probably because the kernel has killed a process for lack of memory" * last.is_out_of_memory
 
 
 def _is_signal_status(status: int) -> bool:
@@ -245,6 +256,9 @@ def _ranks_ended(last: EndedAttempt) -> bool:
 
 def _ended_by_itself(last: EndedAttempt) -> Outcome:
     """Judge a program that never started a job. It may not use taskgraph at all, and have succeeded."""
+    if last.status == 0 and last.vanished:
+        why = "the program has no loop over tg.steps and no job, so nothing of it was saved"
+        return GiveUp(128 + signal.SIGKILL, f"rank {last.vanished[0]} was killed{_for_memory(last)}; {why}")
     if last.status == 0:
         return Done(0)
     return GiveUp(last.status, f"the program ended with status {last.status} before it started a job")

@@ -37,16 +37,17 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
     is_ours, is_standard
         Whether a file belongs to taskgraph, and whether to Python or to a library that taskgraph runs threads of.
     """
-    threads = []
-    for frames in threads_of(dump):
+    threads, stacks = [], threads_of(dump)
+    for frames in stacks:
         is_of_program = [not is_ours(file) and not is_standard(file) for file, _, _ in frames]
         if any(is_of_program):
             shown = [frame for frame in frames[is_of_program.index(True) :] if not is_ours(frame[0])]
             lines = [f'  File "{file}", line {line or "?"}, in {name}' for file, line, name in shown]
             last = max(at for at, is_it in enumerate(is_of_program) if is_it)
             threads.append((any(is_ours(file) for file, _, _ in frames[last:]), lines))
-    if len(threads) > 1:  # the main thread of a loop program only waits in `taskgraph.run`, and it comes last
-        threads = threads[:-1] if threads[-1][0] else threads
+    # The main thread comes last. It only waits in `taskgraph.run`, and is the program itself otherwise.
+    is_in_run = any(is_ours(file) and file.endswith("/run/api.py") for file, _, _ in stacks[-1])
+    threads = (threads[:-1] or threads) if is_in_run else threads[-1:] + threads[:-1]
     texts = dict.fromkeys("\n".join([*lines, *[WAITS] * waits]) for waits, lines in threads)
     return "\n  and in another thread:\n".join(texts) or WAITS
 

@@ -109,6 +109,7 @@ class Journal:
             variables=status.variables or self.record.variables,
             channels=status.channels or self.record.channels,
             checkpoint_failure=status.checkpoint_failure,
+            gaps=status.gaps if status.ranks else self.record.gaps,
         )
         for event in sorted(status.checkpoints, key=lambda one: one.at):
             if event.at > (self.record.checkpoint_at or 0.0):

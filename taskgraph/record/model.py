@@ -207,6 +207,8 @@ class Record:
         The largest ones, the largest first.
     channels
         Those of the epochs that were sampled, among the first `taskgraph.record.bounds.GRAPH_TASKS` tasks.
+    gaps
+        Why the job is not protected.
     """
 
     name: str
@@ -233,6 +235,7 @@ class Record:
     ranks: tuple[RankRecord, ...] = ()
     variables: tuple[Variable, ...] = ()
     channels: tuple[Channel, ...] = ()
+    gaps: tuple[str, ...] = ()
     carried: Carried = Carried()
 
     @property

@@ -22,6 +22,8 @@ class Status:
         The last checkpoints that the root has completed, and the one that it has given up since.
     boundary
         The longest boundary so far.
+    gaps
+        Why the job is not protected.
     """
 
     generation: Generation = 0
@@ -31,6 +33,7 @@ class Status:
     checkpoints: tuple[Event, ...] = ()
     checkpoint_failure: Event | None = None
     boundary: Event | None = None
+    gaps: tuple[str, ...] = ()
 
 
 def merge(statuses: Sequence[Status]) -> Status:
@@ -45,4 +48,5 @@ def merge(statuses: Sequence[Status]) -> Status:
         checkpoints=tuple(event for one in statuses for event in one.checkpoints),
         checkpoint_failure=next(filter(None, (one.checkpoint_failure for one in current)), None),
         boundary=max((one.boundary for one in statuses if one.boundary), key=lambda one: one.cost_s, default=None),
+        gaps=tuple(text for one in current for text in one.gaps),
     )

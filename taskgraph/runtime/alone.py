@@ -89,6 +89,8 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
         compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(lambda own: [own])
         observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
+    if checkpoints is not None and definition.with_checkpoints is not None:
+        definition.with_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     if config.rehearse and not definition.returns_result:  # the tasks of loop programs do this themselves
@@ -122,6 +124,7 @@ def _checkpoints(
 ) -> SingleProcessCheckpoints:
     config, run = definition.config, resume_point.run
     catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
-    if (recorder := CheckRecorder.of_next_job(config.check_plan, config.num_tasks)) is not None:
+    plan = None if config.placement == "steps" else config.check_plan  # such a program records itself
+    if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
         return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
     return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import json
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
 from taskgraph.runtime.checkpoints.check import Sample
+from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
 _SHOWN_BYTES = 4000
 _END_S = 5.0
@@ -30,6 +32,10 @@ class CheckRecord(NamedTuple):
         For each task and step, the samples by path.
     sizes
         For each task, the size of its state in bytes, and the seconds that it takes to copy.
+    uses_steps, gaps
+        Whether the program uses `taskgraph.steps`, and why it is not protected.
+    printed, files
+        For such a program: the lines that each rank has printed after the checkpoint, and the files of the run.
     """
 
     has_checkpoint: bool
@@ -37,6 +43,10 @@ class CheckRecord(NamedTuple):
     unit: str
     states: Mapping[int, Mapping[str, Mapping[str, Sample]]]
     sizes: Mapping[int, tuple[int, float]]
+    uses_steps: bool = False
+    gaps: Sequence[str] = ()
+    printed: Sequence[Sequence[str]] = ()
+    files: Mapping[str, bytes] = {}
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
@@ -48,7 +58,9 @@ class CheckRecord(NamedTuple):
         }
         sizes = {int(task): tuple(size) for file in files for task, size in file["sizes"].items()}
         steps = max(file["steps"] for file in files)
-        return cls(all(file["has_checkpoint"] for file in files), steps, files[0]["unit"], states, sizes)
+        gaps = list(dict.fromkeys(text for file in files for text in file["gaps"]))
+        has_checkpoint = all(file["has_checkpoint"] for file in files)
+        return cls(has_checkpoint, steps, files[0]["unit"], states, sizes, files[0]["uses_steps"], gaps)
 
 
 class Difference(NamedTuple):
@@ -106,12 +118,15 @@ class Findings:
         What differs between two resumes too.
     at_once
         What differs right after the resume. That does no harm by itself, and may be the cause of the others.
+    results
+        What a resume changes of what the steps print and write.
     """
 
     first: CheckRecord
     lost: Sequence[Difference] = ()
     unrepeatable: Sequence[Difference] = ()
     at_once: Sequence[Difference] = ()
+    results: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,23 +141,29 @@ class Check:
         That of the first run. Its directory is empty.
     ignore
         Paths that may differ, or patterns of them.
+    ranks
+        The number of processes that the command starts.
     """
 
     command: Sequence[str]
     plan: CheckPlan
     timeout_s: float
     ignore: Sequence[str] = ()
+    ranks: int = 1
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
 
     def run(self) -> Findings:
-        """Run the program two or three times. One that is too short for the plan runs once more, with fewer steps.
+        """Run the program two to four times. One that is too short for the plan runs once more, with fewer steps.
 
         Raises
         ------
         TaskgraphError
             The program fails, starts no job, or has no boundary.
         """
+        Path(self.plan.directory, "began").touch()
         first = self._record(0)
+        if first.gaps:
+            return Findings(first)
         if not first.has_checkpoint:
             steps = min(self.plan.steps, first.steps) // 2
             if not steps:
@@ -157,25 +178,50 @@ class Check:
         found = differences(first, resumed, self.ignore)
         at_once, later = [one for one in found if not one.number], [one for one in found if one.number]
         later += _other_steps(first, resumed)
-        if not later:
+        if not later and not self._results([first, resumed]):
             return Findings(first, at_once=at_once)
-        random = {(one.task, one.path) for one in differences(resumed, self._record(2), self.ignore)}
+        runs = [first, resumed, self._record(2)]
+        runs += [self._record(3)] if self._results(runs) else []
+        random = {(one.task, one.path) for one in differences(resumed, runs[2], self.ignore)}
         lost = [one for one in later if (one.task, one.path) not in random]
-        return Findings(first, lost, [one for one in later if (one.task, one.path) in random], at_once)
+        unrepeatable = [one for one in later if (one.task, one.path) in random]
+        return Findings(first, lost, unrepeatable, at_once, self._results(runs))
+
+    def _results(self, runs: Sequence[CheckRecord]) -> list[str]:
+        """Describe what a resume changes for the user, given the runs so far."""
+        found, pairs = [], list(zip((runs[1], runs[0]), runs[2:], strict=False))
+        for rank, (first, resumed) in enumerate(zip(runs[0].printed, runs[1].printed, strict=False)):
+            if how := in_lines(first, resumed, [(one.printed[rank], other.printed[rank]) for one, other in pairs]):
+                found.append(f"rank {rank} prints {how}")
+        files = in_files([one.files for one in runs])
+        return found[:1] + [
+            f"{name}: {how}" for name, how in files if not any(_is_within(name, one) for one in self.ignore)
+        ]
 
     def _record(self, run: int) -> CheckRecord:
         directory = Path(self.plan.directory)
         output = directory / f"{run}.output"
-        status = self._execute(self.plan._replace(run=run), output)
+        plan = self.plan._replace(run=run)
+        if os.path.isdir(plan.kept):
+            shutil.rmtree(plan.store, ignore_errors=True)
+            if not plan.writes:
+                shutil.copytree(plan.kept, plan.store)
+        status = self._execute(plan, output)
         files = sorted(directory.glob(f"{run}.*.json"))
-        if status == 0 and files:
-            return CheckRecord.of([json.loads(file.read_text(encoding="utf-8")) for file in files])
-        what = "the resumed program" if run else "the program"
+        records = [json.loads(file.read_text(encoding="utf-8")) for file in files]
+        logs = [path for rank in range(self.ranks) if (path := directory / f"{run}.{rank}.printed").exists()]
+        if len(records) == self.ranks and records[0]["uses_steps"]:  # its ranks end as if they were killed
+            printed = [lines_of(path.read_text(encoding="utf-8", errors="replace")) for path in logs]
+            began = (directory / "began").stat().st_mtime_ns
+            return CheckRecord.of(records)._replace(printed=printed, files=written_since(Path.cwd(), began))
+        if status == 0 and records:
+            return CheckRecord.of(records)
+        what = "the program" if plan.writes else "the resumed program"
         how = f"has not started job {self.plan.job}" if status == 0 else f"has failed with status {status}"
         if status is None:
             how = f"has not done its steps within {self.timeout_s:g} s: give fewer --steps, or a --timeout"
-        printed = output.read_bytes()[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
-        raise TaskgraphError(f"{what} {how}" + (f". It printed:\n{printed}" if printed else ""))
+        text = b"".join(path.read_bytes() for path in (output, *logs))[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
+        raise TaskgraphError(f"{what} {how}" + (f". It printed:\n{text}" if text else ""))
 
     def _execute(self, plan: CheckPlan, output: Path) -> int | None:
         """Run the program, and end all that it has started. Return its status, or None if it takes too long."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import pairwise
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -85,3 +88,22 @@ def test_the_interval_is_that_of_young_and_daly():
 def test_a_dearer_checkpoint_is_written_less_often_and_never_back_to_back(cost, mtbf):
     assert interval_s(cost, mtbf) > 0
     assert cost >= 2 * mtbf or interval_s(cost, mtbf) >= cost
+
+
+@given(st.integers(3, 12), st.integers(20, 200))
+def test_more_checkpoints_are_spread_over_the_run(keep, written):
+    complete = []
+    for boundary in range(1, written + 1):
+        complete.append(of(boundary))
+        removed = to_remove([one.name for one in complete], complete, RUN, None, keep=keep)
+        complete = [one for one in complete if one.name not in removed]
+    boundaries = [0, *(one.name.boundary for one in complete)]
+    assert (len(complete), boundaries[-2:]) == (keep, [written - 1, written])
+    assert max(b - a for a, b in pairwise(boundaries)) <= 2.5 * written / (keep - 1)
+
+
+def test_a_checkpoint_after_an_error_displaces_none():
+    complete = [of(2), of(4), *(replace(of(boundary), after_error=True) for boundary in (5, 6))]
+    assert to_remove([one.name for one in complete], complete, RUN, None) == []
+    complete.append(of(8))
+    assert to_remove([one.name for one in complete], complete, RUN, None) == [of(2).name]

@@ -315,10 +315,14 @@ def _depths(code: CodeType) -> dict[int, int]:
     return depths
 
 
+def _is_anonymous(code: CodeType) -> bool:
+    return code.co_name.startswith("<") and code.co_name != "<module>"
+
+
 @lru_cache(256)
 def is_loop(code: CodeType, offset: int) -> bool:
     """Return whether a ``for`` loop asks for its iterator at `offset`."""
-    if code.co_flags & _ASYNCHRONOUS or (code.co_name.startswith("<") and code.co_name != "<module>"):
+    if code.co_flags & _ASYNCHRONOUS or _is_anonymous(code):
         return False
     here = [one.opname for one in instructions_of(code) if one.offset >= offset and one.opname != "EXTENDED_ARG"]
     return here[:2] == ["GET_ITER", "FOR_ITER"]
@@ -333,7 +337,7 @@ def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
     instructions, _ = _flow(code)
     at = _place(code, offset)
     before = next((one.opname for one in reversed(instructions[:at]) if one.opname != "EXTENDED_ARG"), "")
-    if code.co_name.startswith("<") or before != "GET_ITER" or instructions[at].opname != "FOR_ITER":
+    if _is_anonymous(code) or before != "GET_ITER" or instructions[at].opname != "FOR_ITER":
         return ()  # a comprehension
     depths = _depths(code)
     first = max(one for one, depth in depths.items() if one < at and depth < depths[at])

@@ -15,7 +15,8 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -29,6 +30,7 @@ from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.snapshot import LoopState, SavedState
 from taskgraph.loop.state.walk import Unkeepable
+from taskgraph.program.inputs import describe
 
 _LONG = 40
 _NAMED = 12
@@ -56,6 +58,8 @@ class Start(NamedTuple):
         The values that may be times (`taskgraph.loop.resume.clocks`).
     values
         Each value, by path. None in format 2.
+    settings
+        The entries of each mapping that `values` knows only by its pickle, such as a configuration, by path.
     """
 
     arguments: Inputs = ()
@@ -63,6 +67,7 @@ class Start(NamedTuple):
     objects: Prints = {}  # noqa: RUF012
     times: Times = {}  # noqa: RUF012
     values: Mapping[str, tuple[int, str, str]] | None = None
+    settings: Mapping[str, Inputs] = {}
 
     @classmethod
     def of(cls, arguments: Inputs, state: LoopState) -> Start:
@@ -70,7 +75,8 @@ class Start(NamedTuple):
         entries = state.entries()
         times = times_among({path: one.slot.value for path, one in entries.items()})
         values = {path: (one.digest, one.form, text_of(one)) for path, one in entries.items()}
-        return cls((*arguments, *state.outside.constants), times=times, values=values)
+        settings = {path: found for path, one in entries.items() if (found := _settings_in(one))}
+        return cls((*arguments, *state.outside.constants), times=times, values=values, settings=settings)
 
     def encode(self) -> bytes:
         """Return what a snapshot stores."""
@@ -80,6 +86,13 @@ class Start(NamedTuple):
     def decode(cls, pickled: bytes) -> Start:
         """Read what a snapshot stores. It is empty if the job has no checkpoints."""
         return cls(*loads(pickled)) if pickled else cls()
+
+
+def _settings_in(entry: Entry) -> Inputs:
+    if entry.is_opaque and isinstance(entry.slot.value, Mapping):
+        with suppress(Exception):  # it has other values than plain ones, or one that is missing
+            return describe(entry.slot.value, entry.slot.path)
+    return ()
 
 
 def text_of(entry: Entry) -> str:
@@ -97,19 +110,17 @@ class Merge:
 
     Parameters
     ----------
-    began
-        The values with which the loop began in the run that wrote the checkpoint.
+    start
+        How the loop began in the run that wrote the checkpoint.
     more_steps
         The number of steps of the loop then and now, if these differ and are known.
     """
 
-    def __init__(
-        self, state: LoopState, began: Mapping[str, tuple[int, str, str]], more_steps: tuple[int, int] | None
-    ) -> None:
-        self._state, self._more_steps = state, more_steps
+    def __init__(self, state: LoopState, start: Start, more_steps: tuple[int, int] | None) -> None:
+        self._state, self._settings, self._more_steps = state, start.settings, more_steps
         self._new = state.entries()
         self._aliases = state.aliases(self._new)
-        self._old = {self._now(path, is_slot=True): Began(*one) for path, one in began.items()}
+        self._old = {self._now(path, is_slot=True): Began(*one) for path, one in (start.values or {}).items()}
         self._changed = [
             path
             for path, one in self._new.items()
@@ -137,10 +148,11 @@ class Merge:
             path = self._aliases[path[:end]] + path[end:]
         return path
 
-    def refuse_other_case(self, inputs: tuple[str, ...]) -> None:
-        """Raise `Unkeepable` if other inputs change a value, other than a number of steps."""
-        changed = [path for path in self._shown(self._changed) if not self._counts_steps(path)]
-        if changed:
+    def refuse_other_case(self, inputs: tuple[str, ...], *, only_numbers: bool = False) -> None:
+        """Raise `Unkeepable` if other inputs change a value, or a number, other than a number of steps."""
+        numbers = [path for path in self._changed if isinstance(self._new[path].slot.value, int | float | np.number)]
+        changed = numbers if only_numbers else self._shown(self._changed)
+        if changed := [path for path in changed if not self._counts_steps(path)]:
             raise Unkeepable(
                 "the checkpoint",
                 f"perhaps of another case: {_some(inputs, '; ')}, and so {_some(map(self._change, changed), '; ')}. "
@@ -148,19 +160,27 @@ class Merge:
             )
 
     def _counts_steps(self, path: str) -> bool:
-        """Return whether a value has grown just as the number of steps has, as ``n`` and ``n - 1`` do."""
-        now, then = self._new[path].slot.value, self._old[path].text
-        if self._more_steps is None or type(now) is not int or not then.lstrip("-").isdigit():
+        """Return whether what differs in a value has grown as the number of steps has, as ``n`` and ``n - 1`` do."""
+        then, now = {path: self._old[path].text}, {path: text_of(self._new[path])}
+        if path in self._settings:
+            then, now = dict(self._settings[path]), dict(_settings_in(self._new[path]))
+        elif not then[path]:
             return False
-        return now - int(then) == self._more_steps[1] - self._more_steps[0]
+        pairs = [(then.get(name, ""), now.get(name, "")) for name in {*then, *now} if then.get(name) != now.get(name)]
+        more = None if self._more_steps is None else self._more_steps[1] - self._more_steps[0]
+        are_counts = all(one.lstrip("-").isdigit() for pair in pairs for one in pair)
+        return are_counts and all(int(new) - int(old) == more for old, new in pairs)
 
-    def restore(self, packed: Packed, *, may_rename: bool) -> str:
+    def restore(self, packed: Packed, *, may_rename: bool, drawn: Literal["refuse", "keep"] | None = None) -> str:
         """Restore a state, and give it the new values. Return what the user has to know of them.
 
         Parameters
         ----------
         may_rename
             Whether the loop may drop a value that it has changed, although it has new ones.
+        drawn
+            What to do about data that begins differently, and that the loop has not changed, if the program draws
+            numbers without a seed. None: it gets the new value.
 
         Raises
         ------
@@ -172,6 +192,8 @@ class Merge:
         }
         self._restore(packed, may_rename=may_rename or not self._added)
         restored = self._state.entries()
+        if drawn is not None:
+            self._keep_drawn(restored, refuses=drawn == "refuse")
         conflicts = [path for path in self._changed if not self._take_new(path, restored, contents)]
         added = [path for path in self._added if self._add(path, restored)]
         for path in self._gone:
@@ -183,6 +205,20 @@ class Merge:
         del restored, now
         self._refuse_missing()
         return report
+
+    def _keep_drawn(self, restored: Mapping[str, Entry], *, refuses: bool) -> None:
+        """Let data that may have been drawn anew keep its saved value, or raise `Unkeepable`."""
+        data = [path for path in self._changed if _may_be_drawn(self._new[path], self._old[path]) and path in restored]
+        saved = {path for path in data if restored[path].digest == self._old[path].digest}
+        unsaved = [path for path in data if restored[path].digest == self._new[path].digest]  # read-only arrays
+        if named := self._shown([path for path in data if path in unsaved or (refuses and path in saved)]):
+            keep = "" if unsaved else "Keep the saved values by resume='keep', or "
+            raise Unkeepable(
+                _some(named),
+                "different from the first run, and perhaps drawn anew: the program has been edited, and draws random "
+                f"numbers without a seed. {keep}{'take' if keep else 'Take'} the new values by resume='changed'",
+            )
+        self._changed = [path for path in self._changed if path not in saved]
 
     def _restore(self, packed: Packed, *, may_rename: bool) -> None:
         try:
@@ -241,7 +277,8 @@ class Merge:
         new, saved = self._new[path], restored.get(path)
         if saved is None:
             return False
-        if saved.digest not in (self._old[path].digest, new.digest) and not isinstance(saved.slot.value, Missing):
+        is_same = saved.digest in (self._old[path].digest, new.digest) or self._has(saved, self._settings.get(path))
+        if not is_same and not isinstance(saved.slot.value, Missing):
             if new.form != self._old[path].form:
                 raise self._misfit(path)
             return False
@@ -251,7 +288,13 @@ class Merge:
         return True
 
     def _has_new(self, path: str, now: Mapping[str, Entry]) -> bool:
-        return path in now and now[path].digest == self._new[path].digest
+        new = self._new[path]
+        return path in now and (now[path].digest == new.digest or self._has(now[path], _settings_in(new)))
+
+    @staticmethod
+    def _has(entry: Entry, settings: Inputs | None) -> bool:
+        """Return whether a mapping has some entries. Its pickle may differ all the same."""
+        return bool(settings) and _settings_in(entry) == settings
 
     def _add(self, path: str, restored: Mapping[str, Entry]) -> bool:
         """Give the state a value that is new in the program. Return False if the loop has made this path itself."""
@@ -277,6 +320,7 @@ class Merge:
 
     def _report(self, conflicts: list[str], added: list[str], now: Mapping[str, Entry]) -> str:
         taken = self._shown([path for path in self._changed if path not in conflicts])
+        taken = [path for path in taken if path not in self._settings or not self._counts_steps(path)]
         kept = [
             f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} counts"
             for path in self._shown(conflicts)
@@ -301,6 +345,12 @@ class Merge:
 
 
 _UNKNOWN = object()
+
+
+def _may_be_drawn(new: Entry, old: Began) -> bool:
+    """Return whether a value is data of the same form as before, such as the indices of a split."""
+    is_data = not issubclass(type(new.slot.value), ATOMS) and not text_of(new) and new.form == old.form
+    return is_data and not (new.kind is not None and new.kind.has_hidden_state) and not callable(new.slot.value)
 
 
 def _around(path: str) -> Iterator[str]:

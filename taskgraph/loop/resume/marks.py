@@ -29,6 +29,10 @@ class Mark(NamedTuple):
         How a loop over other items than numbers finds its place (`taskgraph.loop.steps.items`).
     has_inner
         Whether a loop over `taskgraph.steps` has had others within it.
+    last_item
+        A checksum of the item before this step, or 0.
+    iterator
+        If the state contains the iterator of the loop: a checksum of how that began. Otherwise 0.
     """
 
     step: int | None
@@ -40,6 +44,8 @@ class Mark(NamedTuple):
     around: dict[str, object]
     items: bytes = b""
     has_inner: bool = False
+    last_item: int = 0
+    iterator: int = 0
 
     def frozen(self) -> Mark:
         """Return a mark that stays the same when the program changes its arrays."""

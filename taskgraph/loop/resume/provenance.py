@@ -6,6 +6,7 @@ directory, and the files that the program names or reads before its loop. Other 
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import stat
@@ -21,6 +22,7 @@ from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.cpython.flow import code_within
+from taskgraph.loop.resume.surroundings import environment_of, upgrades, versions
 from taskgraph.loop.state.audit import files_overwritten, files_read
 from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
@@ -32,6 +34,8 @@ MOST_FILES = 1000
 """Only so many input files are compared."""
 MOST_LISTING = 3
 """At most so many tasks list what an edit changes: the first of each kind, by the paths of their values."""
+
+log = logging.getLogger(__name__)
 
 
 class Edit(NamedTuple):
@@ -54,6 +58,8 @@ class Edit(NamedTuple):
         Whether the job had finished, and goes on with more steps.
     is_forced
         Whether the user has said ``resume="changed"``.
+    environment
+        The environment variables that the program names, and that differ.
     """
 
     is_edited: bool = False
@@ -63,6 +69,7 @@ class Edit(NamedTuple):
     listing: tuple[TaskId, ...] = (0,)
     is_extended: bool = False
     is_forced: bool = False
+    environment: tuple[str, ...] = ()
 
 
 class _Finding(NamedTuple):
@@ -73,6 +80,7 @@ class _Finding(NamedTuple):
     has_other_source: bool
     inputs: list[str]
     files: list[str]
+    environment: Sequence[str] = ()
 
 
 class Provenance:
@@ -105,7 +113,8 @@ class Provenance:
         """Return the origin of a task that begins its first loop, given the files that it has read."""
         files = self._named | self._files([*read, *files_read()])
         source = {name: [path, self._digest(path)] for name, path in self._source().items()}
-        return {"run": self._run, "code": self._code, "source": source, "command": self._command, "files": files}
+        origin = {"run": self._run, "code": self._code, "source": source, "command": self._command, "files": files}
+        return origin | {"environment": environment_of(self._source().values(), self._run), "versions": versions()}
 
     def written(self) -> list[str]:
         """Return the files that this process has overwritten. They are no inputs."""
@@ -139,7 +148,7 @@ class Provenance:
         short = Summary(
             has_returned=summary.has_returned,
             can_go_on=summary.can_go_on,
-            origin={name: one for name, one in origin.items() if name not in ("source", "files")},
+            origin={name: one for name, one in origin.items() if name not in ("source", "files", "versions")},
         )
         if origin.get("run", self._run) == self._run:
             return _Finding(task, short, False, [], [])
@@ -151,7 +160,12 @@ class Provenance:
         inputs = [f"the working directory is {place_now} and was {place}"] * (place != place_now)
         inputs += [f"the command line has {words_now} and had {words}"] * (words != words_now)
         files = [path for path, digest in origin["files"].items() if self._digest(path) != digest]
-        return _Finding(task, short, has_other_source, inputs, files)
+        if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
+            log.warning("taskgraph: libraries have changed since the checkpoint: %s", "; ".join(upgraded))
+        now = environment_of(modules.values(), origin["run"])
+        then = origin.get("environment", now)
+        environment = [name for name in sorted({*now, *then}) if now.get(name) != then.get(name)]
+        return _Finding(task, short, has_other_source, inputs, files, environment)
 
     def _source(self) -> dict[str, str]:
         """Return the files of the program's modules, by their names."""
@@ -198,6 +212,7 @@ def _edit_of(found: Sequence[_Finding], config: Config) -> Edit:
         listing=tuple(sorted(kinds.values())[:MOST_LISTING]),
         is_extended=is_extended,
         is_forced=config.resume == "changed",
+        environment=tuple(dict.fromkeys(name for one in found for name in one.environment)),
     )
 
 

@@ -67,6 +67,8 @@ class TaskState(NamedTuple):
         The files that a program with `taskgraph.steps` has opened for writing before its loop.
     outputs
         Where its other files are (`taskgraph.loop.steps.outputs.files.OutputMark`).
+    gaps, lost
+        The subjects of what such a program does not save, and of what an earlier resume has gone without.
     """
 
     first_random: random_state.States
@@ -94,6 +96,8 @@ class TaskState(NamedTuple):
     at_end: TaskState | None = None
     files: Mapping[str, tuple[bytes | int, bool]] = {}
     outputs: Any = None
+    gaps: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
 
     @property
     def nbytes(self) -> int:

@@ -350,7 +350,7 @@ class TaskSteps(StepIterator):
         then, now = mark.steps, self.count.steps
         more_steps = None if then is None or now is None else (then, now)
         is_edited = edit.is_edited or differences(old.arguments, arguments)
-        if not is_edited or not (merge := Merge(state, old.values, more_steps)):
+        if not is_edited or not (merge := Merge(state, old, more_steps)):
             state.restore(mark.state, needs_all=mark.step is not None)
             return ""
         if edit.inputs:

@@ -155,6 +155,8 @@ def checksum(value: Any) -> int:
     except ValueError:  # Python refuses to print an integer of more than 4300 digits
         is_sequence = isinstance(value, list | tuple)
         text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
+    if "dtype('<" in text:  # a pickle forgets that the native order of bytes was spelled out
+        text = re.sub(r"dtype\('(<[a-z]\d+)'\)", lambda found: repr(np.dtype(found[1])), text)
     if "<code object " in text:
         text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
     return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))

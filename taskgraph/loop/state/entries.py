@@ -18,11 +18,11 @@ from weakref import ProxyTypes
 import xxhash
 
 from taskgraph._native.atoms import checksum_of_atoms
-from taskgraph.loop.state.adapter import adapter_of
+from taskgraph.loop.state.adapter import adapt, adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.loop.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
+from taskgraph.loop.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.loop.state.origin import is_of_library
 
 MOST_ITEMS = 100
@@ -80,7 +80,7 @@ def entries_of(roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool
     paths
         The paths of the objects that the loop began with, by id. What lies within one is always named after this path.
     digests
-        False: arrays and tensors are not read, and their digests mean nothing.
+        False: arrays, tensors and pickles are not read, and their digests mean nothing.
     """
     found: dict[str, Entry] = {}
     seen: dict[int, Entry] = {}
@@ -117,6 +117,13 @@ class Missing:
         self.path = path
 
 
+class LeftOut(Missing):
+    """Stands for a scratch object that a snapshot does not contain."""
+
+
+adapt(lambda cls: cls is LeftOut, HANDLE)
+
+
 def _entry(slot: Slot, paths: Mapping[int, str], digests: bool) -> tuple[Entry, list[Slot]]:
     """Return the entry of an object, and the slots within it, each with its addition to the path."""
     value = slot.value
@@ -127,7 +134,7 @@ def _entry(slot: Slot, paths: Mapping[int, str], digests: bool) -> tuple[Entry, 
         if kind is None and (adapter := adapter_of(type(value))).is_given and adapter.named_state:
             return Entry(slot, checksum(fingerprint(adapter.named_state(value) or {}, ())), type(value).__name__), []
         if kind is None or kind is REDUCED:
-            return Entry(slot, _digest_of_pickle(value), type(value).__name__, kind, is_opaque=True), []
+            return Entry(slot, digests and _digest_of_pickle(value), type(value).__name__, kind, is_opaque=True), []
         if kind is OBJECT:
             attributes = attributes_without_caches(value).items()
             return Entry(slot, 1, "object"), [Slot(f".{name}", one, value, name) for name, one in attributes]

@@ -16,11 +16,14 @@ class Gap(NamedTuple):
         What it is, with its class, and why it is not saved. It follows the subject and "is".
     remedy
         What the user can do, with a line to paste if there is one.
+    is_lossy
+        Whether a resume gives a wrong result. If not, it only loses work.
     """
 
     subject: str
     why: str
     remedy: str
+    is_lossy: bool = True
 
     def __str__(self) -> str:
         return f"{self.subject} is {self.why}. {self.remedy}"
@@ -33,3 +36,13 @@ GAPS: dict[str, Gap] = {}
 def note_gap(gap: Gap) -> None:
     """Let the job count as not protected. The first gap of a subject stays."""
     GAPS.setdefault(gap.subject, gap)
+
+
+def how_to_register(cls: type, *, is_made_in_loop: bool = False) -> str:
+    """Return the lines that teach taskgraph a class."""
+    call = f'tg.register("{cls.__module__}.{cls.__qualname__}"'
+    restore = "make=lambda state: ..." if is_made_in_loop else "restore=lambda obj, state: ..."
+    return (
+        f"Before the loop, write\n    {call}, save=lambda obj: ..., {restore})\n"
+        f"  or, if the result does not depend on what such an object holds,\n    {call}, scratch=True)"
+    )

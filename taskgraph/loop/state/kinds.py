@@ -68,6 +68,7 @@ from taskgraph.loop.state.iterators import ITERATOR
 from taskgraph.loop.state.kind import Kind, Memory, Parts
 from taskgraph.loop.state.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 from taskgraph.loop.state.packed import ArrayContent, is_large
+from taskgraph.loop.state.pointers import pointer_bytes
 from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.loop.state.views import base_of
 
@@ -157,15 +158,26 @@ class _Sequence(Kind):
 
 
 class _Memory(Kind):
-    """A `bytearray`, an `array.array`, or a number, array or structure of `ctypes`. Views of it stay valid."""
+    """A `bytearray`, an `array.array`, or a number, array or structure of `ctypes`. Views of it stay valid.
+
+    Pointers are saved as null, and a restore leaves them as they are.
+    """
 
     levels = 1
     has_attributes = False
 
     def content(self, value: Any) -> Any:
+        if (pointers := pointer_bytes(type(value))).size:
+            memory = np.frombuffer(bytearray(value), np.uint8)
+            memory[pointers] = 0
+            return memory.tobytes()
         return bytes(memoryview(value).cast("B")) if memoryview(value).nbytes else b""
 
     def fill(self, value: Any, content: Any) -> None:
+        if (pointers := pointer_bytes(type(value))).size:
+            saved = np.frombuffer(bytearray(content), np.uint8)
+            saved[pointers] = np.frombuffer(bytes(value), np.uint8)[pointers]
+            content = saved.tobytes()
         with memoryview(value) as memory:
             if memory.nbytes == len(content):
                 if content:

@@ -51,7 +51,8 @@ _own_packages: set[str] = set()
 
 def add_package_of(function: types.FunctionType) -> None:
     """Let the package of a function belong to the program."""
-    package = str(function.__module__).partition(".")[0]
+    spec = function.__globals__.get("__spec__") if function.__module__ == "__main__" else None  # as by ``python -m``
+    package = str(getattr(spec, "parent", None) or function.__module__).partition(".")[0]
     if package != "taskgraph":
         _own_packages.add(package)
 

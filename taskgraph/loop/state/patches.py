@@ -28,7 +28,10 @@ class When(Enum):
 
 
 _ROWS: dict[When, Iterable[str]] = {
-    When.IMPORT: ("_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate"),
+    When.IMPORT: (
+        "_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate",
+        "numpy.random.bit_generator.randbits",
+    ),
     When.JOB: (
         # sandbox.recording
         "os.stat", "os.lstat", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.unlink", "shutil.rmtree",

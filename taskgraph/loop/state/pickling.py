@@ -35,9 +35,10 @@ from taskgraph.loop.state.attributes import array_attributes
 from taskgraph.loop.state.constants import reduce_constant
 from taskgraph.loop.state.devices import AllocationOf
 from taskgraph.loop.state.dict_views import reduce_dict_view
+from taskgraph.loop.state.entries import LeftOut
 from taskgraph.loop.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.loop.state.generators import reduce_generator
-from taskgraph.loop.state.kinds import reduced
+from taskgraph.loop.state.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.loop.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.loop.state.packed import ArrayContent, Large, Packed, from_parts, is_large
 from taskgraph.loop.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
@@ -73,6 +74,11 @@ def pack(value: object) -> Packed:
     return Packed(stream.getvalue(), tuple(pickler.large or ()))
 
 
+def unpack_copy(packed: Packed) -> Any:
+    """Return a copy of the value that `pack` has just pickled."""
+    return StateUnpickler(packed.frozen()).load()
+
+
 def unpack(parts: Sequence[Stored]) -> Any:
     """Return the value that `pack` has pickled, from the parts of a snapshot (`Places`)."""
     return StateUnpickler(from_parts(parts)).load()
@@ -106,7 +112,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
     too. New ones may share their memory. `around` names the variables that functions may share with a running one, by
     the code of the function, and tells whether they may be assigned again. `is_deep` says that long chains of objects
     need a deeper recursion than Python allows. Then some objects are made first, and filled later. `is_state`
-    says that the value is the state of a loop, and no result or message.
+    says that the value is the state of a loop, and no result or message. If `left_out` is a dictionary, it takes the
+    scratch objects that have no pickle, by id.
     """
 
     def __init__(
@@ -126,6 +133,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._later: list[tuple[object, object]] = []
         self._memory = [make(memory) for make in libraries.shared_memory]
         self._scratch: set[int] = set()
+        self.left_out: dict[int, object] | None = None
         self.paths, self.replaced = paths, _REPLACED
         self.watched = {id(task), id(find_ours), *SCRATCH_OBJECTS}
         self._task = task
@@ -202,6 +210,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if path is not None:
             return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
         if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._is_state:
+            if self._leaves_out(value):
+                return None
             self._scratch.add(id(value))  # the loop has made it, so a restart needs a copy
             self._later.append((value, None))
         if type(value) is float and value != value:
@@ -218,6 +228,13 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return None
         is_shared = type(value) is not bytes and any(one.is_shared(value) for one in self._memory)
         return None if is_shared else self._large(value)
+
+    def _leaves_out(self, value: object) -> bool:
+        """Return whether a scratch object is replaced by a `LeftOut`."""
+        if self.left_out is None or (id(value) not in self.left_out and can_be_pickled(value, pack)):
+            return False
+        self.left_out[id(value)] = value
+        return True
 
     def _is_known(self, value: object) -> bool:
         return value is self._task or id(value) in self.paths
@@ -260,6 +277,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         reduce = adapter_of(cls).reduce
         if reduce is not None and (made := reduce_constant(value) or reduce(value, is_state)):
             return made
+        if self.left_out is not None and _is_scratch(value) and self._leaves_out(value):
+            return LeftOut, ("",)
         if cls not in self.types:
             self.types.add(cls)
             if is_copied_as_another_class(value):
@@ -327,6 +346,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, np.ndarray) and (made := _reduce_subclass(value)):
             return made
         return super().reducer_override(value)
+
+
+def _is_scratch(value: object) -> bool:
+    """Return whether the program has declared an object as scratch. Our own handles have no `reduce`."""
+    adapter = adapter_of(type(value))
+    return id(value) in SCRATCH_OBJECTS or (adapter.kind is SCRATCH and adapter.reduce is not None)
 
 
 _SPECIAL: Any = type, weakref.ref, *weakref.ProxyTypes, futures.Future, BaseException, np.ndarray, io.IOBase, CSV_READER

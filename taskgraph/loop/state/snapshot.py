@@ -21,9 +21,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from taskgraph.errors import TaskgraphError
 from taskgraph.loop.cpython.flow import code_within, rebound_after
 from taskgraph.loop.state import holdings, random_state, settings
-from taskgraph.loop.state.adapter import adapter_of, libraries, load_adapters
+from taskgraph.loop.state.adapter import adapter_of, full_name, libraries, load_adapters
 from taskgraph.loop.state.cached_results import (
     Result,
     cached_functions,
@@ -33,6 +34,7 @@ from taskgraph.loop.state.cached_results import (
 )
 from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.loop.state.entries import Entry, Slot, assign, delete
+from taskgraph.loop.state.gaps import how_to_register
 from taskgraph.loop.state.kind import Hooks, Kind
 from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, can_be_pickled, kind_of
 from taskgraph.loop.state.listing import sizes_of
@@ -142,6 +144,8 @@ class LoopState:
     """
 
     outside: Outside
+    _left_out: dict[int, object] | None = None
+    """Takes the scratch objects without a pickle, if this kind of loop can go without them."""
 
     def __init__(
         self, frames: Sequence[types.FrameType], task: object = NO_TASK, outer: LoopState | None = None
@@ -204,6 +208,13 @@ class LoopState:
     def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
         """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
         return {}
+
+    def _why_different(self, path: str) -> str:
+        """Return why a value may not be the saved one after a restore, and what helps."""
+        return (
+            "the code before the loop must do the same each time. If it does, a library has not restored all of its "
+            "object: keep plain values and make the object in each step, or say how to keep it by tg.register"
+        )
 
     def differs_between_processes(self, path: str) -> bool:
         """Return whether a value at module level was not the same in each process when the job began."""
@@ -365,6 +376,7 @@ class LoopState:
         stream = io.BytesIO()
         memory = [self._found[path][0] for path in self._memory]
         pickler = StatePickler(stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep)
+        pickler.left_out = self._left_out
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
             for code in code_within(frame.f_code):
@@ -433,9 +445,7 @@ class LoopState:
         if changed:
             raise Unkeepable(
                 changed[0],
-                "different after the restart: the code before the loop must do the same each time. If it does, a "
-                "library has not restored all of its object: keep plain values and make the object in each step, or "
-                "say how to keep it by tg.register",
+                f"different after the restart: {self._why_different(changed[0])}",
             )
         self._let_arrays_end()
 
@@ -451,10 +461,9 @@ class LoopState:
         moved = set()
         for name, paths in views.items():
             by, *others = {now[path] - then[path] for path in paths}
-            if name.endswith(BASE) and not others and 0 < abs(by) < _ALIGNED:
-                if (base := self._found[name][0]).flags.c_contiguous and base.flags.writeable:
-                    shift(base, by)
-                    moved.update(paths)
+            if name.endswith(BASE) and not others and 0 < abs(by) < _ALIGNED and self._found[name][0].flags.carray:
+                shift(self._found[name][0], by)
+                moved.update(paths)
         return moved
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
@@ -488,7 +497,7 @@ class LoopState:
         for path, content in sorted(contents, key=lambda one: self._found[one[0]][1].order):
             value, kind = self._found[path]
             if not adapter_of(type(value)).is_constant:
-                kind.fill(value, content)
+                _fill(path, value, kind, content)
             self._first.pop(path, None)
         for iterator, index in iterators:
             iterator.__setstate__(index)
@@ -521,6 +530,16 @@ def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) ->
         if kind.is_given:
             raise Unkeepable(path, f"an object that cannot be kept: {error}") from error
         raise Refused(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
+
+
+def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:
+    try:
+        kind.fill(value, content)
+    except (TaskgraphError, MemoryError, Unkeepable):
+        raise
+    except Exception as error:
+        why = f"an object of class {full_name(type(value))} that taskgraph cannot restore: {error!r}"
+        raise Unkeepable(path, f"{why}. {how_to_register(type(value))}") from error
 
 
 def of_program(variables: Mapping[str, object]) -> dict[str, object]:

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import gc
+import inspect
 import itertools
 import sys
-from collections.abc import Iterable, Iterator, Sized
+import types
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any, cast
 
+import numpy as np
+
 from taskgraph.errors import UsageError
+from taskgraph.loop.resume.clocks import is_reading
 from taskgraph.loop.state import random_state
 from taskgraph.loop.state.adapter import Cursor, adapter_of, libraries
-from taskgraph.loop.state.attributes import ATOMS
-from taskgraph.loop.state.digest import checksum
+from taskgraph.loop.state.attributes import ATOMS, attributes_of
+from taskgraph.loop.state.digest import checksum, checksum_of_data
+from taskgraph.loop.state.generators import parts_of
 from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.kinds import is_data, size_of_data
+from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.loop.state.walk import Unkeepable, reach
+
+_MOST_PARTS, _MOST_BYTES = 64, 1 << 20
 
 
 class Items:
@@ -28,6 +39,8 @@ class Items:
         Their number, or None if that is not known.
     can_go_on
         Whether a later run may add items to a loop that has ended.
+    last
+        A checksum of the last item, which shows whether a resume has drawn the same one. 0: there is none.
     """
 
     can_go_on = False
@@ -35,6 +48,7 @@ class Items:
     def __init__(self, source: Iterable[Any]) -> None:
         self._source = source
         self._start = b""
+        self.last = 0
         self.length: int | None = None
         if isinstance(source, Sized):
             with suppress(TypeError):  # a loader has no length if its data set has none
@@ -45,6 +59,34 @@ class Items:
         generators = {path: kind.content(one) for path, one, kind in self._generators()}
         self._start = dumps((random_state.take(), generators))
         return iter(self._source)
+
+    def stride(self, items: Iterator[Any], count: int) -> Iterator[Any]:
+        """Yield at most so many of the items. A boundary may follow the last one."""
+        yield from itertools.islice(items, count - 1)
+        self._before_last()
+        for item in itertools.islice(items, 1):
+            self.last = checksum_of_item(item)
+            yield item
+
+    def _before_last(self) -> None:
+        """Prepare for the last item of a stride."""
+
+    def as_state(self) -> Iterator[Any] | None:
+        """Return the iterator if it is the program's code that makes the items. Its variables are then state."""
+        own = getattr(type(self._source), "__iter__", None)
+        if inspect.isgeneratorfunction(own) and is_of_program(own.__module__):
+            self._source = iter(self._source)
+        return cast("Iterator[Any]", self._source) if list(_stateful_within(self._source)) else None
+
+    def checksum_of_start(self) -> int:
+        """Return a checksum of the code and the arguments of that iterator. An edit may change them."""
+        parts: list[object] = []
+        for one in _stateful_within(self._source):
+            code = getattr(one, "gi_code", None)
+            values = dict(parts_of(one)).values() if code else attributes_of(one).values()
+            plain = (*values, *(code.co_consts if code else ()))
+            parts += [code and code.co_code, *(value for value in plain if type(value) in (int, float, str))]
+        return checksum(parts)
 
     def place(self) -> bytes:
         """Return what `resume` needs, apart from the number of the step."""
@@ -61,7 +103,7 @@ class Items:
             if path in generators:
                 kind.fill(one, generators[path])
         self._start, items = place, iter(self._source)
-        if (drawn := sum(1 for _ in itertools.islice(items, step))) < step:
+        if step and (drawn := sum(1 for _ in self.stride(items, step))) < step:
             raise UsageError(f"the loop was at step {step}, and has only {drawn} items now")
         return items
 
@@ -72,10 +114,20 @@ class Items:
                     yield path, one, kind
 
 
-class _Listed(Items):
-    """The items of a list, or all numbers from 0 on."""
+class _Indexed(Items):
+    """Items that the number of the step stands for."""
 
     can_go_on = True
+
+    def as_state(self) -> None:
+        return None
+
+    def stride(self, items: Iterator[Any], count: int) -> Iterator[Any]:
+        return itertools.islice(items, count)
+
+
+class _Listed(_Indexed):
+    """The items of a list, or all numbers from 0 on."""
 
     def begin(self) -> Iterator[Any]:
         return iter(self._source)
@@ -92,10 +144,9 @@ class _Listed(Items):
         return itertools.islice(self._source, step, None)
 
 
-class _Numbers(Items):
+class _Numbers(_Indexed):
     """A range. Its saved start counts, since restart code of the program's own may have moved it."""
 
-    can_go_on = True
     _source: range
 
     def begin(self) -> Iterator[Any]:
@@ -116,17 +167,83 @@ class _Numbers(Items):
 
 
 class _Stateful(Items):
-    """Items of an object with `state_dict` and `load_state_dict`."""
+    """Items of an object with `state_dict` and `load_state_dict`.
+
+    That state may not have the position. So it is taken one item early, and a resume compares that item. If it differs,
+    all items are drawn again.
+    """
+
+    _first: bytes | None = None
+    _early: tuple[bytes | None, random_state.States] | None = None
+
+    def as_state(self) -> None:
+        return None
 
     def begin(self) -> Iterator[Any]:
-        return iter(self._source)
+        self._first = self._state()
+        return super().begin()
+
+    def _before_last(self) -> None:
+        self._early = self._state(), random_state.take()
+
+    def _state(self) -> bytes | None:
+        try:
+            return dumps(cast("Any", self._source).state_dict())
+        except Exception:  # such as of a loader whose sampler has no state
+            return None
+
+    def _load(self, state: bytes | None) -> bool:
+        with suppress(Exception):
+            cast("Any", self._source).load_state_dict(loads(cast("bytes", state)))
+            return True
+        return False
 
     def place(self) -> bytes:
-        return dumps(cast("Any", self._source).state_dict())
+        return _CHECKED + dumps((self._start, self._first, self._early, self.last))
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
-        cast("Any", self._source).load_state_dict(loads(place))
-        return iter(self._source)
+        if not place.startswith(_CHECKED):  # a release that has saved the state alone
+            self._start, self._first = b"", None
+            cast("Any", self._source).load_state_dict(loads(place))
+            return iter(self._source)
+        self._start, self._first, early, last = loads(place.removeprefix(_CHECKED))
+        if early is not None and self._load(early[0]):
+            random_state.restore(early[1])
+            items = iter(self._source)
+            if len(list(self.stride(items, 1))) == 1 and self.last == last:
+                return items
+        self._load(self._first)
+        return super().resume(step, self._start or dumps((random_state.take(), {})))
+
+
+_CHECKED = b"checked "
+
+
+def checksum_of_item(item: object) -> int:
+    """Return a checksum of the numbers, strings and short arrays in an item. It reads only the first of many."""
+    todo, parts = [item], list[object]()
+    while todo and len(parts) < _MOST_PARTS:
+        value = todo.pop()
+        if isinstance(value, list | tuple | Mapping):
+            parts.append(len(value))
+            todo += itertools.islice(value.values() if isinstance(value, Mapping) else value, _MOST_PARTS)
+        elif isinstance(value, int | float | str | np.number):
+            parts.append(None if is_reading(value) else value)
+        elif (
+            is_data(value) and size_of_data(value) <= _MOST_BYTES and getattr(value, "dtype", None) != np.dtype(object)
+        ):
+            parts.append(checksum_of_data(value))
+    return checksum(parts)
+
+
+def _stateful_within(source: Any) -> Iterator[Any]:
+    """Yield the generators, and the iterators of the program, within an iterator such as a `zip`."""
+    cls = type(source)
+    if cls is types.GeneratorType or (hasattr(cls, "__next__") and is_of_program(cls.__module__)):
+        yield source
+    elif cls is tuple or (hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools")):
+        for inner in gc.get_referents(source):
+            yield from _stateful_within(inner)
 
 
 class _WithCursor(Items):
@@ -136,6 +253,9 @@ class _WithCursor(Items):
         super().__init__(source)
         self._cursor = cursor
         self._items: Iterator[Any] | None = None
+
+    def as_state(self) -> None:
+        return None
 
     def begin(self) -> Iterator[Any]:
         self._items = super().begin()
@@ -162,6 +282,9 @@ class _Redrawn(Items):
     def __init__(self, source: Iterable[Any], why: str) -> None:
         super().__init__(source)
         self._why = why
+
+    def as_state(self) -> None:
+        return None
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         if not isinstance(loads(place), tuple):  # an earlier release has saved the state

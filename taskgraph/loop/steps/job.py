@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import re
+import socket
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from taskgraph.backends.launcher import Launched, detect
@@ -19,6 +23,7 @@ from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.protocol.ending import Ending
 from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
+from taskgraph.runtime.checkpoints.schedule import NEVER_S
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.state.replicas import JobDefinition
 
@@ -40,6 +45,8 @@ class StepsJob(Job):
         The fields of its `JobDefinition` that connect it with the program.
     position
         Returns how far the program is.
+    checkpoint_steps
+        The number of outermost steps between two checkpoints. None: a time decides.
     """
 
     def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
@@ -52,6 +59,9 @@ class StepsJob(Job):
         inputs = (ARGUMENTS,) if config.checkpoint is not None and options.get("inputs") is None else config.inputs
         backups = min(config.backups, ranks - 1)
         self.config = replace(config, placement="steps", epochs=None, protect_every=1, inputs=inputs, backups=backups)
+        self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
+        if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
+            self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
         self.hooks: dict[str, Any] = {}
         self.position: Any = None
 
@@ -85,6 +95,8 @@ def number_of_ranks() -> int:
         There are several processes, and each is an MPI world of its own.
     """
     launched = detect(os.environ)
+    if multiprocessing.parent_process() is not None:
+        _refuse_spawned(is_launched=launched is not None)
     ranks = 1 if launched is None else launched.size or open_communicator().size
     if ranks == 1 and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
         raise UsageError(
@@ -92,6 +104,22 @@ def number_of_ranks() -> int:
             f"cannot connect them: use 'taskgraph run --torch -n {os.environ['WORLD_SIZE']}' in place of torchrun"
         )
     return ranks
+
+
+@cache
+def _refuse_spawned(*, is_launched: bool) -> socket.socket | None:
+    """Raise `UsageError` if a program has started its ranks by itself. The result tells its siblings of this one."""
+    claim = socket.socket(socket.AF_UNIX) if is_launched else None
+    with suppress(OSError):
+        if claim is not None:
+            claim.bind(f"\0taskgraph-{os.getuid()}-child-of-{os.getppid()}")
+        if claim is not None or "RANK" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
+            return claim
+    raise UsageError(
+        "tg.steps is used in processes that multiprocessing has started, as by mp.spawn, and taskgraph cannot start "
+        "these again. Call their function directly, as worker(int(os.environ['RANK'])), and start the ranks by "
+        "'taskgraph run --torch -n N', which sets RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
+    )
 
 
 def will_resume(config: Config) -> bool:

@@ -6,12 +6,12 @@ state of its end, one around the saved step takes that of the start of its step,
 
 from __future__ import annotations
 
-import itertools
+import logging
 import time
 import types
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Literal
 
 from taskgraph import trace
 from taskgraph._native.steps import Count
@@ -21,7 +21,9 @@ from taskgraph.loop.cpython.flow import is_left_as_at_its_end, is_left_on_purpos
 from taskgraph.loop.resume.clocks import is_reading
 from taskgraph.loop.resume.edits import Merge, Start, text_of
 from taskgraph.loop.resume.marks import Mark
-from taskgraph.loop.state import random_state
+from taskgraph.loop.state import random_state, seeds
+from taskgraph.loop.state.adapter import full_name
+from taskgraph.loop.state.gaps import Gap, how_to_register, note_gap
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.loop.steps.items import Items
@@ -36,7 +38,10 @@ from taskgraph.record.activity import counts_as
 from taskgraph.runtime.checkpoints.check import Sample
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
+_SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
 _KEEP = "Or list all that has to be saved, in keep=[...]"
+
+log = logging.getLogger(__name__)
 
 
 class Loop:
@@ -72,7 +77,7 @@ class Loop:
         assert outer is None or isinstance(outer, Loop)
         self._outer: Loop | None = outer
         self._has_inner = self._is_over = False
-        self._start = b""
+        self._start, self._start_of_items = b"", 0
         self._stride = Stride(time.monotonic())
         if outer is not None:  # its runs may be too short to measure their steps
             self._stride = session.strides.setdefault((frame.f_code, self._head), self._stride)
@@ -96,6 +101,9 @@ class Loop:
         except GeneratorExit:
             self._leave()
             raise
+        except BaseException:  # such as from a handler of the program that exits
+            session.handlers.leave_loop()
+            raise
         finally:
             del session.marks[self._place + 1 :]
             session.last = session.loops[0].count
@@ -107,7 +115,9 @@ class Loop:
         marks, place = self._session.marks, self._place
         while True:
             first = count.step
-            for item in itertools.islice(items, stride.left):
+            if self._outer is None and (every := self._session.job.checkpoint_steps):
+                stride.end_within(every - first % every)
+            for item in self._items.stride(items, stride.left):
                 counter[0] += 1
                 if trace.hook is not None:
                     self._trace()
@@ -157,11 +167,15 @@ class Loop:
         if self._outer is None:
             session.files.begin_loop()
         with self._refusals(), without_collections():
-            self._state = Variables(self._frame, self._keep, self._scratch)
+            iterator = self._items.as_state()
+            self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
+            self._state = Variables(self._frame, self._keep, self._scratch, iterator)
             nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
                 session.claim(nbytes + self._state.growth().certain)
             self._start = Start.of((), self._state).encode()
+            for gap in self._state.gaps():
+                note_gap(gap)
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
@@ -195,15 +209,35 @@ class Loop:
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
             at = "over" if mark.step is None else f"at step {mark.step}"
             raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
-        items = None if mark.step is None else self._items.resume(mark.step, mark.items)
+        edit = self._session.edit
+        is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
+        has_iterator = bool(mark.iterator) and self._state.iterator is not None and not is_other
+        if mark.iterator and not has_iterator:
+            self._state.skip_iterator()
+        items = None if mark.step is None else self._items.resume(0 if has_iterator else mark.step, mark.items)
+        if mark.step and not has_iterator:
+            self._compare_items(mark)
         if mark.state.pickled:
-            with self._refusals():
+            with self._refusals(), self._state.places_kept():
                 self._restore(mark)
+        if has_iterator and items is not None:
+            items, self._items.last = self._state.iterator, mark.last_item
         random_state.restore(mark.random)
         self.count.step = (now or 0) if mark.step is None else mark.step
         if items is None:
             self._session.marks[self._place] = self._take(is_over=True).frozen()
         return items
+
+    def _compare_items(self, mark: Mark) -> None:
+        """Say what follows if the items were drawn again, up to the step of a mark."""
+        subject = f"the items of the loop in line {self._line}"
+        if self._start_of_items and self._session.meetings.rank == 0:
+            log.warning(
+                "taskgraph: %s were not saved, so their generator has made the first %d again", subject, mark.step
+            )
+        if mark.last_item and self._items.last and mark.last_item != self._items.last:
+            why = f"drawn again, and item {mark.step} is another one than the first time"
+            note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
     def _restore(self, mark: Mark) -> None:
         self._restore_values(mark)
@@ -213,12 +247,18 @@ class Loop:
 
     def _restore_values(self, mark: Mark) -> None:
         session, edit = self._session, self._session.edit
-        began, fresh = Start.decode(mark.start).values or {}, Start.decode(self._start).values or {}
+        start = Start.decode(mark.start)
+        began, fresh = start.values or {}, Start.decode(self._start).values or {}
         steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)
-        if edit is not None and edit.is_edited and (merge := Merge(self._state, began, steps)):
+        if edit is not None and edit.environment and not edit.is_forced:
+            inputs = tuple(f"the environment variable {name} differs" for name in edit.environment)
+            Merge(self._state, start, steps).refuse_other_case(inputs, only_numbers=True)
+        if edit is not None and edit.is_edited and (merge := Merge(self._state, start, steps)):
             if edit.inputs:
                 merge.refuse_other_case(edit.inputs)
-            changes = merge.restore(mark.state, may_rename=edit.is_forced)
+            drawn: Literal["refuse", "keep"] = "keep" if session.job.config.resume == "keep" else "refuse"
+            may_be_drawn = not edit.is_forced and (session.has_drawn or seeds.has_unseeded_generator())
+            changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn if may_be_drawn else None)
             if changes and session.meetings.rank in edit.listing:
                 session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
             return
@@ -245,14 +285,15 @@ class Loop:
         self._is_over = True
         trace.reached("state", self)
         if session.saved is None:
-            needs_boundary = self._outer is None or session.has_calls
-            if session.meet(f"at the end of {self._name}", 0.0, needs_boundary=needs_boundary)[1]:
+            is_last, place = self._outer is None, f"at the end of {self._name}"
+            if session.meet(place, 0.0, needs_boundary=is_last or session.has_calls, is_last=is_last)[1]:
                 saved = session.take_boundary(lambda: self._take(is_over=not can_go_on), is_end=True)
         self._note_end(saved, can_go_on=can_go_on)
 
     def _leave(self) -> None:
         """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
         self._session.marks[self._place] = None
+        self._session.handlers.leave_loop()
         code, offset = self._frame.f_code, self._frame.f_lasti
         last = last_exit(code, self._head) if is_left_on_purpose(code, offset) else BY_EXCEPTION
         self._session.meetings.leave(function_id(code.co_filename, code.co_name), self._frame.f_lineno or 0, last)
@@ -271,7 +312,7 @@ class Loop:
         except UsageError as error:  # it matters only if there is another loop
             mark, session.refusal = None, error
         if self._outer is None:
-            session.note_end(mark._replace(step=self.count.step) if mark is not None and can_go_on else None)
+            session.note_end(mark and mark._replace(step=self.count.step), can_go_on=can_go_on)
             session.steps_before += self.count.step
 
     @counts_as("saving")
@@ -288,7 +329,18 @@ class Loop:
     def _mark(self, state: Packed, *, is_over: bool = False) -> Mark:
         step, place = None if is_over else self.count.step, self._items.place() if self._start else b""
         random = random_state.take()
-        return Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
+        iterator = self._start_of_items if state.pickled and self._state.iterator is not None else 0
+        mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
+        return mark._replace(last_item=self._items.last, iterator=iterator)
+
+    def gap_of(self, error: UsageError) -> Gap:
+        """Return why the boundaries are put off, given the error of the last one."""
+        cause, effect = error.__context__, "so the steps are no longer saved"
+        if isinstance(cause, Refused) and (found := self._state.culprit(cause.path)):
+            why = f"an object of class {full_name(found[1])} without a pickle, made by a step, {effect}"
+            return Gap(found[0], why, how_to_register(found[1], is_made_in_loop=True), is_lossy=False)
+        path = cause.path if isinstance(cause, Unkeepable) else "the state"
+        return Gap(path, f"impossible to save, {effect}", str(cause or error), is_lossy=False)
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _STEPS, _MEETINGS, _LEFT, _LEFT_AFTER, _FUNCTION, _LINE, _LAST_EXIT = range(len(Counters._fields))
 _DEATH_S = 30.0
 _LAST_S = 600.0
-_TEXT = 200
+_NUMBERS, _TEXT = 6, 200
 
 
 class Meetings:
@@ -59,7 +59,7 @@ class Meetings:
             own[_LEFT] += 1
 
     def meet(self, place: str, *numbers: float) -> list[float]:
-        """Wait for all ranks, and return the maximum of each of at most four numbers.
+        """Wait for all ranks, and return the maximum of each of at most `_NUMBERS` numbers.
 
         Parameters
         ----------
@@ -70,6 +70,16 @@ class Meetings:
             return list(numbers)
         return self._engine.call(lambda: self._meet(place, numbers))
 
+    def broadcast(self, text: str, root: int) -> str:
+        """Return the string of one rank. All ranks call this."""
+        communicator, data = self._communicator, text.encode()
+        if communicator is None:
+            return text
+        (size,) = self.meet("at a broadcast", len(data) * (self.rank == root))
+        buffer = bytearray(data if self.rank == root else int(size))
+        self._engine.call(lambda: self._wait(communicator.Ibcast(buffer, root), "at a broadcast"))
+        return buffer.decode()
+
     def _meet(self, place: str, numbers: Sequence[float]) -> list[float]:
         from mpi4py import MPI
 
@@ -78,7 +88,7 @@ class Meetings:
         messenger = self._engine.ctx.messenger
         self._engine.wait(lambda: not messenger.is_behind())  # within a step nobody sends or receives copies
         digest = xxhash.xxh3_64_intdigest(f"{place} {self.counter[0]}".encode()) >> 12
-        values = np.array([digest, -digest, *numbers, *[0] * (4 - len(numbers))], dtype=np.float64)
+        values = np.array([digest, -digest, *numbers, *[0] * (_NUMBERS - len(numbers))], dtype=np.float64)
         self._wait(self._communicator.Iallreduce(MPI.IN_PLACE, values, MPI.MAX), place)
         if values[0] != -values[1]:
             self._refuse_mismatch(place)

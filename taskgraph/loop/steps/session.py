@@ -21,21 +21,30 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.loop.resume.marks import Mark
 from taskgraph.loop.resume.provenance import Edit, Provenance
 from taskgraph.loop.resume.task_state import TaskState, from_snapshot, to_snapshot
-from taskgraph.loop.state import large_state
+from taskgraph.loop.state import large_state, seeds
+from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.packed import Large, Places
+from taskgraph.loop.steps.checking import CheckedRank
 from taskgraph.loop.steps.engine import Backup, Engine, JobOver
 from taskgraph.loop.steps.failure import ProgramFailed, fail
 from taskgraph.loop.steps.job import StepsJob
 from taskgraph.loop.steps.meetings import Meetings, meet_after_job
 from taskgraph.loop.steps.outputs.files import OutputFiles
+from taskgraph.loop.steps.signals import Heard, OwnHandlers
 from taskgraph.loop.steps.stride import Stride
+from taskgraph.loop.steps.verdict import Protection
 from taskgraph.loop.steps.watched import WatchedProgram
 from taskgraph.program.framework import LARGE_STATE, Stored
+from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.record.activity import counts_as
+from taskgraph.runtime.checkpoints.requests import Requests
+from taskgraph.runtime.checkpoints.schedule import LIMIT_S
 from taskgraph.runtime.host.supervised import SupervisedAttempt
-from taskgraph.runtime.rank.exit import status_of_program
+from taskgraph.runtime.rank.exit import exit_without_mpi, status_of_program
 
+FOR_GOOD = 3
+"""After so many boundaries in a row that could not be taken, a job is not protected."""
 MOST_POSITIONS = 1000
 
 log = logging.getLogger(__name__)
@@ -45,6 +54,9 @@ class RunningLoop(Protocol):
     """A loop that runs."""
 
     count: Count
+
+    def gap_of(self, error: UsageError) -> Gap:
+        """Return why its boundaries are put off, given the error of the last one."""
 
 
 class Session:
@@ -64,6 +76,8 @@ class Session:
         Whether there was such a state.
     edit
         How this run differs from the one that wrote this state to a checkpoint. None: it comes from no checkpoint.
+    has_drawn
+        Whether the code before the first loop may have drawn from a generator of the process that has no seed.
     strides
         For each loop within others: the number of its steps between two meetings, and how many of them are left.
     steps_before
@@ -76,6 +90,8 @@ class Session:
         The values that the code before a loop has made differently than the first time.
     watched
         What the sampler knows of the program.
+    verdict, handlers
+        Whether the job is protected, and the program's own handlers of signals.
     """
 
     def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
@@ -85,6 +101,7 @@ class Session:
         self.saved: TaskState | None = None
         self.has_resumed = False
         self.edit: Edit | None = None
+        self.has_drawn = job.config.checkpoint is not None and seeds.has_drawn_unseeded()
         self.strides: dict[object, Stride] = {}
         self.steps_before = 0
         self.refusal: UsageError | None = None
@@ -93,6 +110,14 @@ class Session:
         self._engine = _Watched(job.start, self._save, self._load)
         self._engine.session = self
         self.meetings = Meetings(self._engine)
+        self.verdict = Protection(self.meetings, is_strict=bool(job.config.strict))
+        self.watched.gaps = self.verdict.brief
+        self.handlers = OwnHandlers(job.config.stop_timeout_s)
+        self._checkpoints: Requests | None = None
+        self._checked: CheckedRank | None = None
+        self._heard = Heard.NOTHING
+        self._failures = 0
+        self._first_boundary: Epoch = 0
         self._provenance = None if job.config.checkpoint is None else Provenance(function, (), job.config)
         self._origin: dict[str, Any] = {}
         self._state = TaskState((None, None, None))
@@ -111,6 +136,7 @@ class Session:
         job.position = self._position
         resumes = None if self._provenance is None else self._provenance.compare
         job.hooks = {"joined": self.meetings.join, "resumes": resumes, "locate": self._locate, "watched": self.watched}
+        job.hooks["with_checkpoints"] = self._use
 
     # ---- for the loops ----
 
@@ -123,6 +149,9 @@ class Session:
         self.files.start(self._meet_for_files, resumes=self.saved is not None)
         config = self.job.config
         self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
+        self._first_boundary = self._engine.epoch + (self.saved is None)
+        if config.check_plan is not None:
+            self._checked = CheckedRank(config.check_plan, self._engine, self.meetings)
 
     def claim(self, nbytes: int) -> None:
         """End the job unless this host has room for the snapshots of a state of this size."""
@@ -137,18 +166,53 @@ class Session:
     def meet_at_start(self, place: str, nbytes: int) -> float:
         """Wait for all ranks at the start of a loop. Return the size of the largest of their states."""
         with self._in_engine():
-            (largest,) = self.meetings.meet(place, nbytes)
+            largest, has_news = self.meetings.meet(place, nbytes, self.verdict.has_news)
+            if has_news:
+                self.verdict.share()
+        if self._checkpoints is not None:
+            self.handlers.install()
         return largest
 
-    def meet(self, place: str, took_s: float, *, needs_boundary: bool = False) -> tuple[float, bool]:
-        """Wait for all ranks. Return the longest of their times, and whether they take a boundary now."""
+    def meet(
+        self, place: str, took_s: float, *, needs_boundary: bool = False, is_last: bool = False
+    ) -> tuple[float, bool]:
+        """Wait for all ranks. Return the longest of their times, and whether they take a boundary now.
+
+        `is_last` says that an outermost loop has made all its steps.
+        """
         pays = self.job.config.check is None and time.monotonic() - self._boundary_at >= self._due_s
         pays = pays and not self._engine.memory.is_coming
-        is_needed = needs_boundary or self._engine.ctx.messenger.needs_boundary()
+        is_needed = needs_boundary or self._engine.ctx.messenger.needs_boundary() or self._wants_checkpoint
+        handlers = self.handlers
+        if self._checkpoints is not None:
+            handlers.install()
+        heard, handlers.heard = handlers.heard, Heard.NOTHING
+        is_paused = handlers.has_left if is_last else handlers.is_paused
         with self._in_engine():
-            took_s, is_needed_anywhere, is_early = self.meetings.meet(place, took_s, is_needed, not pays)
-        self._is_urgent = bool(is_needed_anywhere) or took_s >= large_state.LONG_STEP_S
-        return took_s, bool(is_needed_anywhere or not is_early)
+            took_s, is_needed_anywhere, is_early, has_news, most_heard, is_paused_anywhere = self.meetings.meet(
+                place, took_s, is_needed, not pays, self.verdict.has_news, heard, is_paused
+            )
+            if has_news:
+                self.verdict.share()
+        self._heard = Heard(int(most_heard))
+        if is_paused_anywhere or self._heard is Heard.HANDLED:
+            if self._heard:
+                self._deliver()
+            return took_s, False
+        self._is_urgent = bool(is_needed_anywhere or self._heard) or took_s >= large_state.LONG_STEP_S
+        return took_s, bool(is_needed_anywhere or self._heard or not is_early)
+
+    def _deliver(self) -> None:
+        self._heard = Heard.NOTHING
+        self.handlers.deliver()
+
+    @property
+    def _wants_checkpoint(self) -> bool:
+        """Whether the step that comes next is one that shall be written."""
+        if self._checked is not None:
+            return self._checked.wants_checkpoint
+        every, step = self.job.checkpoint_steps, self._count.step
+        return every is not None and len(self.loops) == 1 and step > 0 and step % every == 0
 
     @property
     def _due_s(self) -> float:
@@ -175,23 +239,36 @@ class Session:
         Mark or None
             What was saved, if no call has been made since.
         """
+        try:
+            return self._take_boundary(take, is_end=is_end)
+        finally:
+            if self._heard and not self.is_over:
+                self._deliver()
+
+    def _take_boundary(self, take: Callable[[], Mark], *, is_end: bool) -> Mark | None:
         began, state, saved = time.monotonic(), None, None
         try:
             self.files.flush()
             state = self._state_at(take())
         except UsageError as error:
             self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
+            if self._failures + 1 >= FOR_GOOD:
+                note_gap(self.loops[-1].gap_of(error))
         with self._in_engine():
             is_ready = state is None or self._is_ready(state)
             is_put_off = not (is_ready or self._is_urgent or is_end)
-            has_failed, has_calls, is_put_off_anywhere = self.meetings.meet(
-                "at a boundary", state is None, self._has_calls, is_put_off
+            has_failed, has_calls, is_put_off_anywhere, has_news = self.meetings.meet(
+                "at a boundary", state is None, self._has_calls, is_put_off, self.verdict.has_news
             )
+            if has_news:
+                self.verdict.share()
+            self._failures = self._failures + 1 if has_failed else 0
             if is_put_off_anywhere:  # until the next meeting, while the memory comes
                 return None
             if state is not None and not has_failed:
-                self._state = state._replace(outputs=self.files.advance(self._engine.epoch + 1))
-                self._next_epoch()
+                self.verdict.saved()
+                self._state = state._replace(gaps=self.verdict.lossy, outputs=self.files.advance(self._engine.epoch + 1))
+                self._next_epoch(is_written=bool(self._heard) or (self._wants_checkpoint and not is_end))
                 if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
                     self._next_epoch()
                 self._has_calls = self._has_calls and not is_end
@@ -212,14 +289,18 @@ class Session:
         self._pace.note(cost_s, is_warm=is_warm, has_hosts=self._has_hosts)
         self.watched.last_boundary = self.watched.last_boundary[0] + 1, cost_s
 
-    def _next_epoch(self) -> None:
+    def _next_epoch(self, *, is_written: bool = False) -> None:
         self._positions[self._engine.epoch + 1] = _where(self._count)
         if len(self._positions) > MOST_POSITIONS:
             del self._positions[next(iter(self._positions))]
+        if is_written and self._checkpoints is not None:
+            self._checkpoints.ask(self._engine.epoch + 1, goes_on=bool(self._heard))
         self._engine.next_epoch()
         self.meetings.meet("behind a boundary")  # at a stop no rank may enter a step, and wait there for the others
         if self._engine.epoch == 1 and (attempt := SupervisedAttempt.of(self.job.config.supervised)) is not None:
             attempt.saved()
+        if is_written and self._checked is not None and self._checkpoints is not None:
+            self._checked.keep(self._engine.epoch, self._checkpoints.has)
 
     def _state_at(self, mark: Mark) -> TaskState:
         return TaskState(
@@ -232,17 +313,22 @@ class Session:
             origin=self._origin | ({} if self._provenance is None else {"written": self._provenance.written()}),
             files=self.files.contents(),
             outputs=self.files.mark,
+            gaps=self.verdict.lossy,
+            lost=self.verdict.lost,
         )
 
-    def note_end(self, mark: Mark | None) -> None:
-        """Keep the state at the end of an outermost loop. With a mark, a later run may give the loop more steps."""
+    def note_end(self, mark: Mark | None, *, can_go_on: bool) -> None:
+        """Keep the state at the end of an outermost loop. If it can go on, a later run may give it more steps."""
         self._at_end = None
         if mark is not None and self._provenance is not None:
-            self._at_end = self._state_at(mark)._replace(origin={**self._origin, "in_flight_at_end": 0})
+            origin = {**self._origin, "in_flight_at_end": 0 if can_go_on else None}
+            self._at_end = self._state_at(mark)._replace(origin=origin)
 
     def arrive(self) -> None:
         """Note that the program has reached the step of the saved state."""
         assert self.saved is not None
+        saved = self.saved
+        has_worked = saved.earlier_steps or any(loop.count.step for loop in self.loops)
         is_edited = self.edit is not None and self.edit.is_edited
         self.files.restore(self.saved.outputs, self.saved.files, self._meet_for_files, is_edited=is_edited)
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
@@ -251,6 +337,9 @@ class Session:
             where = ", ".join(_where(loop.count) for loop in self.loops)
             print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
         self._warn_of_stale()
+        self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
+        if self._checked is not None:
+            self._checked.begin()
 
     def _meet_for_files(self, place: str, number: int) -> int:
         with self._in_engine():
@@ -260,7 +349,10 @@ class Session:
         """Let the first rank that has stale values name them. A timer is stale on each of a thousand ranks."""
         rank = self.meetings.rank
         with self._in_engine():
-            (first,) = self.meetings.meet("at the saved step", -rank if self.stale else -math.inf)
+            own = -rank if self.stale else -math.inf
+            first, has_news = self.meetings.meet("at the saved step", own, self.verdict.has_news)
+            if has_news:
+                self.verdict.share()
         if rank == -first:
             log.warning(
                 "on rank %d the code before the loop gives other values than the first time, and the saved ones "
@@ -310,11 +402,21 @@ class Session:
     # ---- the exit ----
 
     def finish(self) -> None:
-        """End the job, since the program has ended."""
-        if self.is_over or self._engine.epoch < 0 or os.getpid() != self._pid:
+        """End the job, since the program has ended, and say whether it was protected."""
+        if self._engine.epoch < 0 or os.getpid() != self._pid:
             return
+        if not self.is_over:
+            self._end_job()
+        self.verdict.sum_up()
+
+    def _end_job(self) -> None:
         with suppress(JobOver, ProgramFailed, SystemExit):
-            if status := status_of_program():
+            status = status_of_program()
+            if self._checked is not None and not status and self.saved is None:
+                self._checked.end()
+            if self.handlers.has_left and getattr(sys, "last_value", None) is None:
+                self._stop(waits=not status)
+            if status:
                 self.files.leave()
                 self._engine.call(partial(fail, self._engine, self.job.config, status))
             if self.saved is not None:
@@ -322,7 +424,8 @@ class Session:
             with suppress(UsageError):
                 self.files.flush()
             files = self.files.contents()
-            self.meetings.meet("at the end of the program")
+            if self.meetings.meet("at the end of the program", self.verdict.has_news)[0]:
+                self.verdict.share(may_raise=False)
             self._state = self._state._replace(outputs=self.files.advance(self._engine.epoch + 1))
             self._state = self._state._replace(
                 has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
@@ -335,7 +438,34 @@ class Session:
                 if not over.status:
                     self.files.finish()
 
+    def _stop(self, *, waits: bool) -> None:
+        """Stop the job of a program that has ended because of a signal. `waits`: for the other ranks to end too."""
+        assert self._checkpoints is not None
+        until = time.monotonic() + LIMIT_S
+        self.files.leave()
+        try:
+            if waits:
+                self.meetings.meet("at the end of the program")
+            self._engine.call(partial(self._checkpoints.stop, self.handlers.why))
+            self._engine.call(lambda: self._engine.wait(lambda: time.monotonic() > until))
+        except JobOver as over:
+            exit_without_mpi(over.status)
+            raise
+
     # ---- for the engine ----
+
+    def _use(self, checkpoints: Requests) -> None:
+        self._checkpoints = checkpoints
+        checkpoints.amend_stops(self._amend_stop)
+
+    def _amend_stop(self, ending: Ending, boundary: Epoch) -> Ending:
+        """Let a job that cannot be saved any more, and has saved no step, not ask to be queued again."""
+        if not self._failures or boundary > self._first_boundary:
+            return ending
+        why = "".join(f": {text}" for text in self.verdict.brief()[:1])
+        return Ending(
+            status=1, message=f"NOT PROTECTED: the job was told to end, and could save none of its steps{why}"
+        )
 
     def _save(self) -> list[Large]:
         return to_snapshot(self._state, self._places)

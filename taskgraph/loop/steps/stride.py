@@ -36,3 +36,8 @@ class Stride:
         aim_s = min(MEETING_S, period_s / 4)
         self.steps = max(1, min(GROWTH * self.steps, int(self.steps * aim_s / max(took_s, 1e-9))))
         self.left, self.began = self.steps, now
+
+    def end_within(self, steps: int) -> None:
+        """Let this stride end after at most so many more steps."""
+        spare = max(self.left - steps, 0)
+        self.steps, self.left = self.steps - spare, self.left - spare

@@ -5,11 +5,13 @@ A process has one task, so nothing is shared, and a variable of a module is save
 
 from __future__ import annotations
 
+import collections
 import inspect
 import io
 import random
 import types
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -17,16 +19,22 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import code_within, live_after
 from taskgraph.loop.state import holdings
-from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.state.adapter import full_name, libraries
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, is_found_by_name
 from taskgraph.loop.state.by_name import named_in_texts
 from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_ours
+from taskgraph.loop.state.gaps import Gap, how_to_register
 from taskgraph.loop.state.globals import Globals
+from taskgraph.loop.state.kinds import can_be_pickled
 from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.outside import Outside
+from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import NO_TASK, StatePickler
 from taskgraph.loop.state.snapshot import Found, LoopState, SavedState
-from taskgraph.loop.state.walk import Among, Rules, walk
+from taskgraph.loop.state.walk import Among, Rules, Unkeepable, walk
+from taskgraph.loop.steps.dry_run import unrestorable_among
+from taskgraph.loop.steps.left_out import places_kept, without_place
+from taskgraph.loop.steps.opaque import opaque_among
 
 _PLAIN = (
     int,
@@ -43,6 +51,11 @@ _PLAIN = (
 """Variables of these types are saved although ``keep=`` does not name them."""
 
 
+_ITEMS = "the items of the loop"
+_MOST_LATE = 64 << 20
+"""What no variable leads to is saved only up to so many bytes."""
+
+
 class Variables(LoopState):
     """The variables that the program reads later, and all objects that they lead to.
 
@@ -54,6 +67,8 @@ class Variables(LoopState):
         The only objects to save, apart from numbers, texts and generators of random numbers. None: all.
     scratch
         The names of variables to leave out.
+    iterator
+        What the loop iterates over, if its position is state.
 
     Raises
     ------
@@ -63,11 +78,16 @@ class Variables(LoopState):
         An object can neither be restored in place nor pickled.
     """
 
-    def __init__(self, frame: types.FrameType, keep: Sequence[object] | None, scratch: Collection[str]) -> None:
+    def __init__(
+        self, frame: types.FrameType, keep: Sequence[object] | None, scratch: Collection[str], iterator: object = None
+    ) -> None:
         self._frames = _frames_of(frame)
         self._scratch = frozenset(scratch)
         self._kept: list[Slot] | None = None
-        self._late: dict[str, object] = {}
+        self._items = [iterator]  # a restore fills the list, and may put a copy into it
+        self._late: dict[str, object] = {} if iterator is None or keep is not None else {_ITEMS: self._items}
+        self._skips_items = False
+        self._left_out = {}
         self._used = self._used_by_functions(keeps_all=keep is None)
         self._look_for_scratch()
         if keep is not None:
@@ -140,14 +160,7 @@ class Variables(LoopState):
         """Add the objects that only `_late` leads to, if these can be saved. Checkpoints name others by their paths."""
         found = super()._find(roots)
         for path, value in list(self._late.items()):
-            try:
-                known = Among({id(one) for one, _ in found.values()})
-                more = {at: (one, kind) for at, one, kind in walk({path: value}, Rules(), known=known)}
-                pickler = StatePickler(
-                    io.BytesIO(), {id(one): at for at, (one, _) in (found | more).items()}, NO_TASK, []
-                )
-                pickler.dump([kind.borrow(one) for one, kind in more.values()])
-            except Exception:  # pickle raises errors of any type
+            if (more := _beyond(found, path, value)) is None:
                 del self._late[path]
             else:
                 found |= more
@@ -181,7 +194,79 @@ class Variables(LoopState):
                 slots[slot.path] = slot
         return list(slots.values())
 
+    # ---- what a snapshot misses ----
+
+    def gaps(self) -> Iterator[Gap]:
+        """Yield what a restore would not bring back, as far as can be told before the first step."""
+        yield from opaque_among(self._found)
+        yield from unrestorable_among(self._places().values())
+
+    def culprit(self, path: str) -> tuple[str, type] | None:
+        """Return the innermost object that cannot be saved, with its path, given that of one around it."""
+        entries = self._places()
+        if path not in entries:
+            return None
+        inner = collections.defaultdict[str, list[Slot]](list)
+        for one in entries.values():
+            inner[one.slot.parent].append(one.slot)
+        slot = entries[path].slot
+        while failing := next((one for one in inner[slot.path] if not can_be_pickled(one.value, self._dump)), None):
+            if type(failing.value).__name__ == "SwigPyObject":  # the program knows only its proxy
+                break
+            slot = failing
+        return slot.path, type(slot.value)
+
+    def _why_different(self, path: str) -> str:
+        if path in self._first:
+            return "a read-only array is not saved, and the code before the loop has made it with other values"
+        value = self._found[path][0] if path in self._found else self._variables().get(path)
+        cls = type(value)
+        remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_register(cls)}"
+        return f"its copy in the snapshot was not exact{remedy}"
+
+    def _places(self) -> dict[str, Entry]:
+        return entries_of(self._slots().values(), self._all_paths(), digests=False)
+
+    def places_kept(self) -> AbstractContextManager[None]:
+        """Return a context for a restore, after which no place lacks its scratch object."""
+        return places_kept(self, self._places)
+
+    # ---- the iterator of the loop ----
+
+    @property
+    def iterator(self) -> Any:
+        """What the loop iterates over, or None if that is not saved."""
+        return self._items[0] if _ITEMS in self._late and not self._skips_items else None
+
+    def skip_iterator(self) -> None:
+        """Neither save nor restore the iterator from now on."""
+        self._skips_items = True
+
+    def _is_same(self, path: str, value: Any) -> bool:
+        return (self._skips_items and path.startswith(_ITEMS)) or super()._is_same(path, value)
+
     # ---- what `LoopState` does for the variables of functions only ----
+
+    def take(self, *, is_readable: bool = False) -> Packed:
+        """Return the state as it is now. An iterator that cannot be saved is left out from now on."""
+        left_out = self._left_out = dict[int, object]()
+        try:
+            state = super().take(is_readable=is_readable)
+        except Unkeepable as error:
+            if self.iterator is None or not error.path.startswith(_ITEMS):
+                raise
+            self.skip_iterator()
+            return self.take(is_readable=is_readable)
+        finally:
+            self._left_out = {}
+        if left_out and (lost := without_place(left_out, self._places(), self._all_paths())):
+            name = full_name(type(lost[1]))
+            raise Unkeepable(
+                lost[0],
+                f"a scratch {name} without a pickle, in a place that the code before the loop does not make: "
+                f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
+            )
+        return state
 
     def entries(self) -> dict[str, Entry]:
         """Return each value of the state by its path."""
@@ -198,7 +283,8 @@ class Variables(LoopState):
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. What the program does not have is left out."""
         variables = {path: one for path, one in saved.variables.items() if path not in self._scratch}
-        super().apply(saved._replace(variables=variables))
+        contents = [one for one in saved.contents if not (self._skips_items and one[0].startswith(_ITEMS))]
+        super().apply(saved._replace(variables=variables, contents=contents))
         modules = [frame for frame in self._frames if _is_module(frame)]
         slots = [
             Slot(self._path(one.f_globals, name), None, one.f_globals, name)
@@ -229,6 +315,21 @@ def _frames_of(frame: types.FrameType) -> list[types.FrameType]:
         frames += [caller] * is_of_program(caller.f_globals.get("__name__"))
         caller = caller.f_back
     return frames
+
+
+def _beyond(found: Found, path: str, value: object) -> Found | None:
+    """Return the objects that only a value leads to. None: they cannot be saved, or are too large."""
+    paths = {id(one): at for at, (one, _) in found.items()}
+    try:
+        more: Found = {at: (one, kind) for at, one, kind in walk({path: value}, Rules(), known=Among(paths))}
+        paths |= {id(one): at for at, (one, _) in more.items()}
+        stream, large = io.BytesIO(), list[Any]()
+        pickler = StatePickler(stream, paths, NO_TASK, large, is_state=True)
+        pickler.dump([kind.borrow(one) for one, kind in more.values()])
+    except Exception:  # pickle raises errors of any type
+        return None
+    is_small = Packed(stream.getvalue(), tuple(large)).nbytes <= _MOST_LATE
+    return more if is_small and not any(opaque_among(more)) else None
 
 
 def _may_change(path: str, value: Any, changed: Container[str]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import FrameType
 
 from greenlet import getcurrent
@@ -22,6 +22,8 @@ class WatchedProgram:
     ----------
     is_on_its_way_back
         Whether the program has a state to resume from, and has not reached its step.
+    gaps
+        Returns why the job is not protected.
     """
 
     kind: Kind = "tg.steps"
@@ -30,6 +32,7 @@ class WatchedProgram:
         self.last_boundary = 0, 0.0
         self.is_on_its_way_back = False
         self.sizes = Sizes()
+        self.gaps: Callable[[], list[str]] = list
         self._program, self._native_id = getcurrent(), threading.get_native_id()
 
     def doing(self, main: FrameType, frames: Mapping[int, FrameType], first: TaskId) -> Doing:
@@ -39,6 +42,11 @@ class WatchedProgram:
         if activity == "computing" and (call := awaited_call(main, self._native_id)) is not None:
             return Doing("waiting", call, frame)
         return Doing(activity, OTHERS if activity == "waiting" else "", frame)
+
+    def suspended(self) -> FrameType | None:
+        """Return the innermost frame of the program if it waits for the engine."""
+        frame: FrameType | None = self._program.gr_frame
+        return frame
 
     def variables(self, task: TaskId) -> Iterable[Variable]:
         """Return the largest variables of the program."""

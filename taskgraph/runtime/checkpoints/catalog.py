@@ -75,10 +75,16 @@ class CheckpointCatalog:
         Identity of the run.
     resume_point
         The state from which the run started.
+
+    Attributes
+    ----------
+    is_after_error
+        Whether an error is about to end the job.
     """
 
     def __init__(self, store: CheckpointStore, config: Config, run: str, resume_point: ResumePoint) -> None:
         self.store = store
+        self.is_after_error = False
         self._config = config
         self._run = run
         self._resume_point = resume_point
@@ -128,6 +134,7 @@ class CheckpointCatalog:
             written=time.time(),
             sizes=sizes,
             base=base if base is not None and self.store.has_changes(name) else None,
+            after_error=self.is_after_error,
         )
         self.store.complete(manifest)
         self._complete[name] = manifest
@@ -167,7 +174,7 @@ class CheckpointCatalog:
                 self.store.url,
             )
         self._reported |= others.keys()
-        old = to_remove(there, self._complete.values(), self._run, busy, others.keys())
+        old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), self._config.keep_checkpoints)
         if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting
             old += [name for name in self._unreadable.intersection(there) - {*old} if name.run not in others]
         for name in old:

@@ -11,7 +11,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
 
@@ -132,14 +132,16 @@ class CheckRecorder:
         if done == self._tasks or steps > _MOST_TIMES * self._plan.steps:
             self.end()
 
-    def write(self) -> None:
-        """Write the record."""
+    def write(self, *, uses_steps: bool = False, gaps: Sequence[str] = ()) -> None:
+        """Write the record, with the reasons why the program is not protected."""
         record = {
             "has_checkpoint": self.is_recording,
             "steps": max(self._steps.values(), default=0),
             "unit": self._unit,
             "records": self._records,
             "sizes": self._sizes,
+            "uses_steps": uses_steps,
+            "gaps": gaps,
         }
         self._file.write_text(json.dumps(record), encoding="utf-8")
 

@@ -29,6 +29,7 @@ from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
 from taskgraph.runtime.checkpoints.gate import Gate
+from taskgraph.runtime.checkpoints.requests import Amend, as_it_is
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S, CheckpointSchedule
 
 log = logging.getLogger(__name__)
@@ -71,6 +72,10 @@ class CheckpointRounds:
         When the next round is due. The cost of a checkpoint is the time from a safe boundary to a complete checkpoint.
     ask_end
         Ends the job. Called when a job that stops early has its checkpoint.
+    amend
+        Has the last word on that ending.
+    asked_for
+        A boundary that the program wants written, or None. Its main thread sets it.
     on_written, on_failed
         Called with each complete checkpoint, its cost in seconds and its size; and with why one was given up.
     """
@@ -106,6 +111,9 @@ class CheckpointRounds:
         self._save: SaveRequested | None = None
         self._patient_until = 0.0
         self.ask_end: Callable[[Ending], object] = lambda ending: None
+        self.amend: Amend = as_it_is
+        self.asked_for: Epoch | None = None
+        self._served: Epoch | None = None
         self.on_written: Callable[[Name, float, int], None] = lambda name, cost_s, nbytes: None
         self.on_failed: Callable[[str], None] = lambda why: None
         self._is_hurried = self._is_round_hurried = False
@@ -169,6 +177,10 @@ class CheckpointRounds:
         try:
             if self._unannounced is not None:
                 self._announce(self._unannounced)
+            if self._round is None and (boundary := self.asked_for) != self._served and not self.schedule.failures:
+                self._served = boundary
+                if boundary is not None and self._stop is None and self._save is None:
+                    return self._want(CheckpointWanted(boundary, self._generation, base=self._catalog.base()))
             if self._round is None:
                 return self._request(commit_point, now) if now >= self.schedule.due else self.schedule.due - now
             return self._look(self._round, history, commit_point, now)
@@ -256,7 +268,8 @@ class CheckpointRounds:
         elif newest is None or newest.boundary < boundary:
             return self._want_at_once(boundary)
         else:
-            ending = stop.ending(newest) if waiting is not None or now >= stop.deadline else None
+            is_over = waiting is not None or now >= stop.deadline
+            ending = self.amend(stop.ending(newest), newest.boundary) if is_over else None
         if ending is not None:
             self.ask_end(ending)
             self.schedule.due = math.inf
@@ -286,6 +299,7 @@ class CheckpointRounds:
         return min(max(POLL_S, took_s / 10), 1.0)
 
     def _finish(self, name: Name, base: Name | None, history: History, sizes: tuple[int, ...]) -> None:
+        self._catalog.is_after_error = self._save is not None
         self._catalog.complete(name, history, sizes, base=base)
         assert self._safe_at is not None
         if self.schedule.failures:

@@ -13,6 +13,8 @@ log = logging.getLogger(__name__)
 
 FIRST_S = 10.0
 """When the first checkpoint is written to measure its cost, in seconds after the start of a generation."""
+NEVER_S = 1e9
+"""The interval of a job whose program asks for each checkpoint."""
 LIMIT_S = 600.0
 """The longest wait after a failure. Ranks may take as long to write the files of a safe boundary. In seconds."""
 _FIRST_WAIT_S = 5.0
@@ -50,6 +52,7 @@ class CheckpointSchedule:
     def begin(self) -> None:
         """Schedule the first checkpoint of a generation."""
         first_s = min(FIRST_S, self._config.checkpoint_every_s or FIRST_S)
+        first_s = NEVER_S if self._config.checkpoint_every_s == NEVER_S else first_s
         self.due = self._clock() + (first_s if self.cost_s is None else self._interval_s(self.cost_s))
 
     def completed(self, began: float) -> None:

@@ -34,6 +34,7 @@ from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.pacing import Pace
 from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at, saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
+from taskgraph.runtime.checkpoints.requests import Amend, as_it_is
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
 from taskgraph.runtime.checkpoints.stop_signals import StopSignals
 from taskgraph.runtime.state.replicas import Replica, Replicas
@@ -93,6 +94,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._signals = StopSignals(self._on_signal)
         self._num_signals = 0
         self._stop: Stop | None = None
+        self._amend: Amend = as_it_is
+        self._asked_for: Epoch | None = None
         self._watcher: threading.Thread | None = None
         self._forced: Ending | None = None
         """The ending of a job that does not wait for another checkpoint."""
@@ -102,7 +105,35 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Begin to handle signals."""
         self._signals.open()
 
+    # ---- the `Requests` of a program ----
+
+    def amend_stops(self, amend: Amend) -> None:
+        """See `Requests`."""
+        self._amend = amend
+
+    def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
+        """See `Requests`."""
+        if not self._schedule.failures and self._wait():
+            self._asked_for = boundary
+
+    def has(self, boundary: Epoch) -> bool:
+        """See `Requests`."""
+        return self._catalog.has(boundary)
+
+    def stop(self, why: str) -> None:
+        """See `Requests`. Raises JobEnded."""
+        stop = Stop(StopRequested(0, why), self._clock(), 0.0, self._locate)
+        with self._at_boundary:
+            self._closed.set()
+            newest = self._catalog.newest if self._write_recent() else None
+        raise JobEnded(
+            self._stopped(stop, newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest)
+        )
+
     # ---- stopping early ----
+
+    def _stopped(self, stop: Stop, checkpoint: Name) -> Ending:
+        return self._amend(stop.ending(checkpoint), checkpoint.boundary)
 
     def _on_signal(self, number: signal.Signals) -> None:
         """Request a checkpoint of the next boundary, and the end of the job.
@@ -149,7 +180,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         elif not self._write_recent() or self._catalog.newest is None:
             return None
         else:
-            ending = stop.ending(self._catalog.newest) if self._clock() >= stop.deadline else None
+            ending = self._stopped(stop, self._catalog.newest) if self._clock() >= stop.deadline else None
         uses_steps = self._config.placement == "steps"
         if ending is None and (news := stop.news(self._catalog.newest, self._clock(), uses_steps=uses_steps)):
             log.warning("%s", news)
@@ -165,7 +196,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         newest = self._catalog.newest
         if self._forced is not None or self._stop is None or newest is None or newest.boundary < boundary:
             return self._forced
-        return self._stop.ending(newest)
+        return self._stopped(self._stop, newest)
 
     # ---- for the worker ----
 
@@ -243,6 +274,8 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _is_due(self, boundary: Epoch) -> bool:
         every = self._config.checkpoint_every
+        if boundary == self._asked_for:
+            return True
         if every == "auto" or self._schedule.failures or self._stop is not None:
             return self._clock() >= self._schedule.due
         return boundary % every == 0
@@ -315,6 +348,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Write the recent copy, because an error ends the job, and tell the user."""
         with self._at_boundary:
             self._closed.set()
+            self._catalog.is_after_error = self._wait()  # a write that has begun is a regular one
             if self._recent is not None and self._write_recent():
                 log.warning("%s", saved_before_error(self._recent[0], self._locate))
 

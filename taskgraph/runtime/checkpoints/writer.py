@@ -21,7 +21,7 @@ from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.slots import SlotDir
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, CoordinatorError
-from taskgraph.ids import Rank
+from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -37,6 +37,7 @@ from taskgraph.protocol.etcd_keys import (
 from taskgraph.protocol.history import History
 from taskgraph.protocol.stopping import saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.runtime.checkpoints.requests import Amend
 from taskgraph.runtime.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S
 from taskgraph.runtime.checkpoints.stop_signals import StopSignals
@@ -135,6 +136,26 @@ class CheckpointThread:
             self._want(requested if is_current else first_wanted(decision, self._config))
         if self._is_root:
             self._heartbeat.mark_begun()
+        self._news.set()
+
+    def amend_stops(self, amend: Amend) -> None:
+        """See `Requests`."""
+        self._rounds.amend = amend
+
+    def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
+        """See `Requests`."""
+        if goes_on:
+            self._rounds.gate.let_pass(boundary)
+        self._rounds.asked_for = boundary
+        self._news.set()
+
+    def has(self, boundary: Epoch) -> bool:
+        """See `Requests`."""
+        return self._complete is not None and self._complete.boundary >= boundary
+
+    def stop(self, why: str) -> None:
+        """See `Requests`."""
+        self._stop_request = StopRequested(self._rank, why, wait_s=0.0)
         self._news.set()
 
     def save_before_error(self, is_current: Callable[[], bool]) -> str | None:

@@ -13,9 +13,11 @@ import secrets
 import signal
 import sysconfig
 import time
-from collections.abc import Iterator, Mapping
+import traceback
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import FrameType
 
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.files import open_private, write_atomically
@@ -48,17 +50,27 @@ def stacks_on_demand(directory: HostDir, index: int) -> Iterator[None]:
 
 
 class StacksOnRequest:
-    """The periodic task of a rank's sidecar that writes its stacks when the keeper wants them."""
+    """The periodic task of a rank's sidecar that writes its stacks when the keeper wants them.
+
+    `suspended` returns the frame of the program while the main thread runs the engine in a greenlet.
+    """
 
     needs_etcd = False
 
-    def __init__(self, directory: HostDir, index: int) -> None:
+    def __init__(
+        self, directory: HostDir, index: int, suspended: Callable[[], FrameType | None] = lambda: None
+    ) -> None:
+        self._suspended = suspended
         self._wanted, self._own = (_file(directory, index).with_suffix(one) for one in (".wanted", ".own"))
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Write the stacks into the file of the request, if there is one. No other thread runs meanwhile."""
         with suppress(OSError), open(os.open(self._wanted, os.O_WRONLY), "wb") as file:
             faulthandler.dump_traceback(file)
+            for frame, line in traceback.walk_stack(top) if (top := self._suspended()) else ():
+                call = f'  File "{frame.f_code.co_filename}", line {line} in {frame.f_code.co_name}\n'
+                file.write(call.encode("ascii", "backslashreplace"))
+            file.flush()
             self._wanted.rename(self._own)
         return _LOOK_S
 

@@ -83,6 +83,11 @@ def killed_ranks(base: Path, launcher: int) -> list[Process]:
     return killed
 
 
+def starting_ranks(base: Path, launcher: Process) -> list[Process]:
+    """Return the processes of a launcher on this machine that have reached the start of their job, and are in it."""
+    return [found.rank for found in map(_read, user_files(base)) if found is not None and launcher in found.above]
+
+
 def wait_for_orphans(base: Path, limit_s: float) -> None:
     """Wait until the ranks are gone whose launcher has ended while they started. The kernel is killing them."""
     until = time.monotonic() + limit_s

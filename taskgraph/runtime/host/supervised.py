@@ -114,6 +114,13 @@ class SupervisedAttempt:
             return None
         return read_process(owner) if here else None
 
+    def note_driver(self, rank: Rank, status: int | None) -> None:
+        """Record how a rank has ended that has begun no job. None: it still runs. Its children do not count."""
+        path, process = self._file(f"driver.{rank}"), Process.current()
+        if self.supervisor() is not None and read_process(path) in (None, process):
+            with contextlib.suppress(OSError):  # the supervisor has just removed the directory
+                write_process(path, process, "" if status is None else str(status))
+
     def reached(self) -> None:
         """Record that a rank has started."""
         self._write("reached", "")

@@ -148,7 +148,7 @@ class BackgroundThreads:
                 KeeperGuard(directory),
                 self.directory_watch,
                 self.stall,
-                StacksOnRequest(directory, site.index),
+                StacksOnRequest(directory, site.index, getattr(definition.watched, "suspended", lambda: None)),
                 Show(self._progress, observer.progress),
                 self.account,
             ],

@@ -15,11 +15,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from taskgraph._native import exit_guard, system_exit
-from taskgraph.backends.launcher import detect, launchers, survives
+from taskgraph.backends.launcher import detect, launchers, rank_in, survives
 from taskgraph.backends.mpi_files import own_segments, remove_own_segments
 from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
 from taskgraph.config import from_environment
+from taskgraph.errors import UsageError
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.supervised import SupervisedAttempt
@@ -41,19 +42,22 @@ _ALL_KNOW_S = 0.2
 """How long the news of a relaunch may take to all ranks, in seconds. Without ULFM, MPI aborts those that it finds
 without a peer."""
 
+_ALL_FAIL_S = 1.0
+"""How long a rank that has failed before any job lets the others run, in seconds. One of them may print the reason."""
+
 BARRIER_S = 60.0
 """How long the ranks wait for each other at the end of the job, in seconds: one may still write a last file."""
 
 
 def exit_now(status: int) -> NoReturn:
     """Flush the output and end this process at once."""
-    _flush()
+    flush_files()
     os._exit(status)
 
 
 def exit_for_relaunch() -> NoReturn:
     """End this process because the next attempt takes over. Nothing of the program runs any more; from any thread."""
-    _flush()
+    flush_files()
     remove_own_segments(os.environ)
     time.sleep(READ_S if survives(os.environ) else _ALL_KNOW_S)
     _exit_at_once(0)
@@ -81,7 +85,7 @@ def exit_forked_child(error: BaseException) -> NoReturn:
     exit_now(1)
 
 
-def _flush() -> None:
+def flush_files() -> None:
     """Write out what files still have in their buffers, as Python does when it ends."""
     files = [one for one in gc.get_objects() if type(one) in (io.TextIOWrapper, io.BufferedWriter) and not one.closed]
     for stream in (sys.stdout, sys.stderr, *files):
@@ -104,16 +108,19 @@ class _Exit:
         The attempt whose supervisor wants to know how the program ends.
     without_mpi
         Whether the process must exit without MPI_Finalize.
+    has_job
+        Whether it has begun a job together with the other ranks.
     """
 
     def __init__(self) -> None:
         self.status = 0
         self.attempt: SupervisedAttempt | None = None
-        self.without_mpi = False
+        self.without_mpi = self.has_job = False
         self._pid = os.getpid()
         if detect(os.environ) is not None:
             note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
+            self._note_driver(None)
             if from_environment("supervised", os.environ):  # MPICH's launcher passes on what the supervisor has blocked
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
 
@@ -121,18 +128,46 @@ class _Exit:
         """Tell the supervisor, if there is one, with which status the program ends."""
         if self.attempt is not None and os.getpid() == self._pid:  # else the program has forked it: it is no rank
             self.attempt.program_ends(status)
+        elif not self.has_job and os.getpid() == self._pid:
+            self._note_driver(status)
+
+    def _note_driver(self, status: int | None) -> None:
+        """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success."""
+        with suppress(UsageError):  # the job says what is wrong with the option
+            attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
+            if attempt is not None and rank is not None and survives(os.environ):
+                attempt.note_driver(rank, status)
+
+    def _fail_early(self, status: int) -> None:
+        """Let a rank that has failed before any job end the others. In MPI_Finalize it would wait for them for ever."""
+        launched, mpi = detect(os.environ), sys.modules.get("mpi4py.MPI")
+        if launched is None or launched.size == 1 or mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
+            return
+        flush_files()
+        time.sleep(_ALL_FAIL_S)
+        if (error := getattr(sys, "last_value", None)) is not None:
+            cause = traceback.format_exception_only(error)[-1].strip()
+            print(f"taskgraph: rank {rank_in(os.environ)} has failed before the job began: {cause}", file=sys.stderr)
+        self.without_mpi = True
 
     def leave(self) -> None:
         """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
         status = self.status or status_of_program()
+        if status and not self.has_job and os.getpid() == self._pid:
+            self._fail_early(status)
         self.tell(status)
         if self.without_mpi and os.getpid() == self._pid:
             remove_own_segments(os.environ)
         if self.without_mpi:
-            _flush()
+            flush_files()
             time.sleep(READ_S)
             exit_now(status)
         finalize_if_asked()
+
+
+def note_job() -> None:
+    """Note that all ranks have begun a job."""
+    _exit.has_job = True
 
 
 def note_exit_status() -> None:

@@ -46,10 +46,18 @@ from taskgraph.runtime.rank.account import open_ledger
 from taskgraph.runtime.rank.background import BackgroundThreads, Shared
 from taskgraph.runtime.rank.control import RankControl
 from taskgraph.runtime.rank.error_ending import ending_of_error
-from taskgraph.runtime.rank.exit import end_all_ranks, exit_through_mpi, exit_without_mpi, final_barrier, tell_at_exit
+from taskgraph.runtime.rank.exit import (
+    end_all_ranks,
+    exit_through_mpi,
+    exit_without_mpi,
+    final_barrier,
+    note_job,
+    tell_at_exit,
+)
 from taskgraph.runtime.rank.observer import Observer
 from taskgraph.runtime.start.etcd import find_etcd
 from taskgraph.runtime.start.handover import hand_over
+from taskgraph.runtime.start.late import naming_late_ranks
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.runtime.start.site import ROOT, Site, StartFailed, lost_ranks, meet, together
@@ -94,7 +102,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         return exit_without_mpi(refusal.status)
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
-        communicator = open_communicator(is_first=job == 0)
+        with naming_late_ranks() if definition.config.placement == "steps" else nullcontext():
+            communicator = open_communicator(is_first=job == 0)
+        note_job()
         waiting.append(communicator)
         try:
             site = meet(communicator, definition.config, attempt, job)
@@ -218,6 +228,8 @@ def _run(
         shared = Shared.open(directory)
         gate = Gate(config.protect_every)
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
+        if checkpointing is not None and definition.with_checkpoints is not None:
+            definition.with_checkpoints(checkpointing)
         with BackgroundThreads(
             definition, site, directory, shared, coordinator, decision, observer, gate, ledger, crowding, checkpointing
         ) as background:

@@ -71,6 +71,8 @@ class JobDefinition:
     joined
         Called on each rank before the first epoch, with the communicator of all ranks, the ranks of this host, and the
         table of their statuses.
+    with_checkpoints
+        Called on each rank before the first epoch, with its `Requests`, if the job has checkpoints.
     watched
         Tells the sampler what a loop program does. None: this is a graph program.
     handed_over
@@ -85,6 +87,7 @@ class JobDefinition:
     resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
     locate: Locate = epoch_at
     joined: Callable[[Intracomm, Sequence[Rank], RankStatusTable], None] | None = None
+    with_checkpoints: Callable[[Any], None] | None = None
     watched: Watched | None = None
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
 

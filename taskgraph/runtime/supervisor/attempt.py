@@ -58,7 +58,7 @@ class Attempt(SupervisedAttempt):
         """Return the files of the directory that are written once, by name. Those that are known are not read again."""
         try:
             names = [name for name in os.listdir(self.directory) if not name.startswith((".", "pulse"))]
-            names = [name for name in names if ".program." not in name]
+            names = [name for name in names if ".program." not in name and ".driver." not in name]
         except FileNotFoundError:
             return dict(known)
         found = {name: known[name] if name in known else read_note(self.directory / name) for name in names}
@@ -135,6 +135,7 @@ class Attempt(SupervisedAttempt):
     def outcome(self, status: int, interrupted: int = 0) -> EndedAttempt:
         """Return the outcome of this attempt for this job, given the status of its launcher."""
         statuses = [path.read_text(encoding="utf-8").split("\n")[1] for path in self._programs()]
+        drivers = self.directory.glob(f"{self.number}.0.driver.*") if not self._file("reached").exists() else ()
         return EndedAttempt(
             status=status,
             reached=self._file("reached").exists(),
@@ -146,6 +147,9 @@ class Attempt(SupervisedAttempt):
             program_status=max((int(status) for status in statuses if status), default=0),
             cut_off="" in statuses,
             interrupted=interrupted,
+            vanished=tuple(
+                sorted(int(path.suffix[1:]) for path in drivers if read_note(path).split("\n")[1:2] == [""])
+            ),
         )
 
     def _programs(self) -> Iterator[Path]:

@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from taskgraph.backends import slurm
 from taskgraph.backends.batch_hosts import hosts_of_environment
 from taskgraph.backends.cores import count_cores
+from taskgraph.backends.driver_source import shows_steps
 from taskgraph.backends.hostfile import HostOptions
 from taskgraph.backends.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
 from taskgraph.backends.mpi_version import built_with
@@ -244,9 +245,13 @@ class Launch:
         return [] if is_chosen else slurm.mpi_option(built_with().name, self.environ)
 
     @cached_property
+    def _shows_steps(self) -> bool:
+        return self.ulfm is None and shows_steps(self.program)
+
+    @cached_property
     def for_network(self) -> str:
         """Why a job goes without ULFM although the user has not asked for that. Empty: it does not."""
-        if self.ulfm is False or self.uses_srun or not self.launcher.survives_ranks:
+        if self.ulfm is False or self.uses_srun or self._shows_steps or not self.launcher.survives_ranks:
             return ""
         if (setting := forced_transport(self.options, self.environ)) is not None:
             if self.ulfm:
@@ -262,6 +267,8 @@ class Launch:
         """Why each death takes a new launch. Empty: a job may survive in place."""
         if self.uses_srun or self.ulfm is False:
             return "--launcher srun" if self.uses_srun else "--no-ulfm"
+        if self._shows_steps:
+            return "the program uses tg.steps"
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
 
     def command(

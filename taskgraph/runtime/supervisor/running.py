@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from taskgraph.backends.launcher import has_lost_rank
 from taskgraph.backends.mpi_files import LeftFile
+from taskgraph.backends.process_handle import killed_for_memory
 from taskgraph.backends.processes import Process, Watch, alive, blocked, has_outlived_children, tied
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.ids import TaskId
@@ -27,6 +28,7 @@ from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start import inheritance
 from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.runtime.supervisor.launch import Command
+from taskgraph.runtime.supervisor.standard_input import standard_input
 
 LEAVE_S = 5.0
 """How long processes may take to end by themselves, in seconds."""
@@ -48,9 +50,9 @@ class Running:
         environ = {**environ, "TASKGRAPH_SUPERVISED": attempt.encode()}
         if attempt.number and "SLURM_JOB_ID" in environ:  # else srun waits for the CPUs of an earlier attempt
             environ["SLURM_OVERLAP"] = "1"
-        self.started_at = time.time()
-        with blocked(signal.SIGTERM), blocked(signal.SIGINT):
-            self.launcher = subprocess.Popen(tied(command.line), env=environ)
+        self.started_at, self._memory_kills = time.time(), killed_for_memory()
+        with blocked(signal.SIGTERM), blocked(signal.SIGINT), standard_input() as stdin:
+            self.launcher = subprocess.Popen(tied(command.line), env=environ, stdin=stdin)
 
     @property
     def computes(self) -> bool:
@@ -90,7 +92,8 @@ class Running:
         """Return what is known of the attempt, given the status of its launcher."""
         job = self.attempt.latest_job()
         # Directories of hosts exist only once the ranks have found each other.
-        return replace(job.outcome(status, interrupted), met=any(_directories(job)), working=_working(job))
+        ended = replace(job.outcome(status, interrupted), is_out_of_memory=killed_for_memory() > self._memory_kills)
+        return replace(ended, met=any(_directories(job)), working=_working(job))
 
     def end(self, patience_s: float = LEAVE_S) -> int:
         """End the launcher, and return its status. SIGHUP comes first: it lets it end its ranks on other hosts."""

@@ -88,6 +88,7 @@ class Supervisor:
         self._launch_s: float | None = None
         self._signals: list[int] = []
         self._ended_at: float | None = None
+        self._has_said_early = False
         self._stop_request = StopRequest()
         self._attempts: list[EndedAttempt] = []
         self._aftermath = Aftermath(launch, say)
@@ -306,6 +307,11 @@ class Supervisor:
         if self._stop_request.is_refused and not was_refused and not wish.end:
             self._say(
                 "--stop-after and SIGUSR1 cannot stop a job without checkpoints, so it goes on: give --checkpoint"
+            )
+        if wish.stop and not (wish.end or self._has_said_early or attempt.latest_job().outcome(0).reached):
+            self._has_said_early = True
+            self._say(
+                "the program has not come to a loop over tg.steps or to a job, so it goes on until it can be saved"
             )
         if wish.ends(stopping=stopping) and self._ended_at is None:
             self._end_launcher()

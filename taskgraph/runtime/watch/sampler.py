@@ -210,6 +210,7 @@ class Sampler:
             checkpoints=tuple(self._checkpoints),
             checkpoint_failure=self._checkpoint_failure,
             boundary=self._longest,
+            gaps=tuple(text[:1000] for text in getattr(self._program, "gaps", list)()) * (self._rank == 0),
         )
 
 
