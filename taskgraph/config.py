@@ -348,7 +348,7 @@ class Config:
             values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
         if "check" in values:
             values |= CheckPlan.decode(str(values["check"])).options()
-        task = environ.get("SLURM_ARRAY_TASK_ID", "")
+        task = environ.get("SLURM_ARRAY_TASK_ID") or environ.get("PBS_ARRAY_INDEX", "")
         if task and isinstance(values.get("name"), str):  # the tasks of an array run the same driver at the same time
             values["name"] = f"{values['name']}.{task}"
         if isinstance(values.get("etcd"), str):

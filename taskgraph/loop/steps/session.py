@@ -267,7 +267,9 @@ class Session:
                 return None
             if state is not None and not has_failed:
                 self.verdict.saved()
-                self._state = state._replace(gaps=self.verdict.lossy, outputs=self.files.advance(self._engine.epoch + 1))
+                self._state = state._replace(
+                    gaps=self.verdict.lossy, outputs=self.files.advance(self._engine.epoch + 1)
+                )
                 self._next_epoch(is_written=bool(self._heard) or (self._wants_checkpoint and not is_end))
                 if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
                     self._next_epoch()
