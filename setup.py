@@ -166,7 +166,8 @@ def _module(source: Path) -> Extension:
 def _journal() -> Extension:
     sources = [str(NATIVE / "journal" / one.name) for one in sorted((ROOT / NATIVE / "journal").glob("*.c"))]
     header = str(NATIVE / "journal" / "journal.h")
-    return Extension(f"taskgraph._native.{JOURNAL}", sources, depends=[header], libraries=["dl", "pthread"])
+    name, flags = f"taskgraph._native.{JOURNAL}", ["-Wl,-Bsymbolic"]  # of two copies in a process, each calls itself
+    return Extension(name, sources, depends=[header], libraries=["dl", "pthread"], extra_link_args=flags)
 
 
 setup(

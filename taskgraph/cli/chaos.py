@@ -80,9 +80,9 @@ def chaos(
     """Run a driver once without failures and many times with them, and compare the results.
 
     These must be the same: the final state of each task, bit for bit; the lines on standard output, in any order; the
-    files named by --output. A run may also lose all copies of a task, or the process that has the result of a loop
-    program when all tasks have ended. Such runs are counted separately. The exit status is 0 only if no run was wrong,
-    hung, or left processes or files behind.
+    files that a program with tg.steps makes, and those named by --output. A run may also lose all copies of a task, or
+    the process that has the result of a loop program when all tasks have ended. Such runs are counted separately. The
+    exit status is 0 only if no run was wrong, hung, or left processes or files behind.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # leaves the `with` blocks: ends the job
     try:

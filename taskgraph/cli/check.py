@@ -17,6 +17,7 @@ from taskgraph.cli.times import Seconds
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
 from taskgraph.record.words import counted
+from taskgraph.testing.as_found import files_as_found
 from taskgraph.testing.check import Check, CheckRecord, Difference, Findings
 
 LOST, UNDECIDED = 1, 3
@@ -70,9 +71,10 @@ def check(
         ranks = (tasks or 1) if is_launched else 1
         launch = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), "--no-ulfm", "--relaunches=0"]
         words = [*launch, *["--torch"] * torch, "--", *command] if is_launched else command
-        with tempfile.TemporaryDirectory(prefix="taskgraph-check-") as directory:
+        with tempfile.TemporaryDirectory(prefix="taskgraph-check-") as directory, files_as_found(environ) as recorded:
             plan = CheckPlan(0, steps, job, directory)
-            return Check(command=words, plan=plan, timeout_s=timeout, ignore=ignore, ranks=ranks, environ=environ).run()
+            check = Check(command=words, plan=plan, timeout_s=timeout, ignore=ignore, ranks=ranks, environ=recorded)
+            return check.run()
 
     try:
         is_launched = torch or ((tasks or 1) > 1 and shows_steps(command))

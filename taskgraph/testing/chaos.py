@@ -20,7 +20,7 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.faults import Fault, draw
 from taskgraph.testing.differences import Differences, in_file, in_printed
 from taskgraph.testing.leftovers import MARKER, SHARED, processes
-from taskgraph.testing.outputs import Outputs
+from taskgraph.testing.outputs import Outputs, content_of
 from taskgraph.testing.proofs import Comparison, Proof, in_states, judge_end, read
 from taskgraph.testing.spmd import LeftBehind, RunningJob
 
@@ -223,7 +223,9 @@ class Driver:
         one = reference.run
         found = in_states(reference.proof, run.proof) | in_printed(one.printed, run.printed, self.ignore)
         for name in {**one.written, **run.written}:
-            found |= in_file(name, _content(one.written.get(name)), _content(run.written.get(name)), self.ignore)
+            apart = in_file(name, _content(one.written.get(name)), _content(run.written.get(name)), self.ignore)
+            repeats = tuple(text for text in apart.remarks if name in self.outputs.exact and " again: " in text)
+            found |= Differences(repeats) if repeats else apart
         if one.status != run.status:
             found |= Differences((f"the launcher returned {run.status} with failures, {one.status} without them",))
         return found
@@ -253,7 +255,7 @@ class Driver:
                 printed=job.stdout,
                 errors=job.stderr,
                 keepers=logs.read(),
-                written=self.outputs.take(home / "written"),
+                written=self.outputs.take(home / "written", home / "proofs"),
                 remarks=(f"libraries left {', '.join(others)} in TMPDIR",) if others else (),
             )
 
@@ -303,7 +305,7 @@ def _last_lines(errors: str) -> str:
 
 
 def _content(path: Path | None) -> bytes | None:
-    return None if path is None else path.read_bytes()
+    return None if path is None else content_of(path)
 
 
 def draws(

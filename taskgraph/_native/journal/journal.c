@@ -21,6 +21,18 @@
 #include <time.h>
 #include <unistd.h>
 
+/* Wheels are built with headers that are older than these calls. */
+#if !defined SYS_copy_file_range && defined __x86_64__
+#define SYS_copy_file_range 326
+#elif !defined SYS_copy_file_range && defined __aarch64__
+#define SYS_copy_file_range 285
+#endif
+#if !defined SYS_memfd_create && defined __x86_64__
+#define SYS_memfd_create 319
+#elif !defined SYS_memfd_create && defined __aarch64__
+#define SYS_memfd_create 279
+#endif
+
 enum { BLOCK = 4096, FILES = 1024, LARGE = 1 << 20, MOST_NOTES = 16 << 20, NFS = 0x6969 };
 enum { OFF = 0, NOTES = 'n', START = 's', COMMIT = 'c', PAUSED = 'p' };
 
@@ -223,9 +235,7 @@ static bool copy(int from, off_t offset, int to, off_t at, off_t length) {
     static char buffer[1 << 18];
     int64_t began = now_ns();
     for (ssize_t done = 1; length > 0 && done > 0; length -= done > 0 ? done : 0) {
-#ifdef SYS_copy_file_range
         if ((done = syscall(SYS_copy_file_range, from, &offset, to, &at, length, 0)) > 0) continue; /* may reflink */
-#endif
         done = pread(from, buffer, length < (off_t)sizeof buffer ? length : (off_t)sizeof buffer, offset);
         if (done > 0 && (done = pwrite(to, buffer, done, at)) > 0) offset += done, at += done;
     }
@@ -415,7 +425,9 @@ void before_rename(Change *change, int from_directory, const char *from, int to_
         (lstat(change->path, &target) || target.st_ino != status.st_ino)) {
         bool was_output = is_output(source), becomes_output = is_output(change->path);
         if (becomes_output) removing(change);
-        if (was_output) announce(change, S_ISDIR(status.st_mode) ? "moved" : "renamed", &status, source);
+        if (was_output && S_ISDIR(status.st_mode)) announce(change, "moved", &status, source);
+        else if (was_output && becomes_output) announce(change, "renamed", &status, source);
+        else if (was_output) strcpy(change->path, source), removing(change); /* what becomes of it there is not seen */
         else if (becomes_output && !S_ISDIR(status.st_mode)) announce(change, "made", NULL, "");
     }
     leave();
@@ -544,13 +556,19 @@ int tg_journal_attach(const char *path, int64_t token) {
     return true;
 }
 
-__attribute__((constructor)) static void attach_to_rank(void) {
-    char *path, *variable = getenv("TG_JOURNAL");
+/* `taskgraph check` preloads a second copy of this library, which records all that the first one and its job do. */
+__attribute__((constructor)) static void attach_to_parent(void) {
+    Dl_info own;
     int error = errno;
+    bool is_outer = dladdr(files, &own) && ends_with(own.dli_fname, "/outer.so");
+    char *path, *variable = getenv(is_outer ? "TG_OUTER_JOURNAL" : "TG_JOURNAL");
     int64_t token = variable ? strtoll(variable, &path, 10) : 0;
     if (token) is_child = tg_journal_attach(path, token);
     errno = error;
 }
+
+/* Python has memfd_create only if it was built for a recent glibc, as that of conda is not. 1 is MFD_CLOEXEC. */
+int tg_journal_make_memory(void) { return syscall(SYS_memfd_create, "taskgraph-journal", 1); }
 
 int tg_journal_set_thread_phase(int phase) {
     int old = thread_phase;

@@ -27,7 +27,6 @@ from taskgraph.loop.state.gaps import Gap, how_to_register, note_gap
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.loop.steps.items import Items
-from taskgraph.loop.steps.outputs.relocation import relocate
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.variables import Variables
@@ -240,10 +239,11 @@ class Loop:
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
     def _restore(self, mark: Mark) -> None:
-        self._restore_values(mark)
         assert self._session.saved is not None
-        if move := self._session.files.relocation(self._session.saved.outputs):
-            relocate(self._state.entries().values(), self._state.assign, move)
+        move = self._session.files.relocation(self._session.saved.outputs)
+        self._restore_values(mark if move is None else mark._replace(start=move.start(mark.start, self._state)))
+        if move is not None:
+            move.variables(self._state)
 
     def _restore_values(self, mark: Mark) -> None:
         session, edit = self._session, self._session.edit

@@ -429,6 +429,7 @@ class Session:
             if self.meetings.meet("at the end of the program", self.verdict.has_news)[0]:
                 self.verdict.share(may_raise=False)
             self._state = self._state._replace(outputs=self.files.advance(self._engine.epoch + 1))
+            self.files.prove()
             self._state = self._state._replace(
                 has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
             )

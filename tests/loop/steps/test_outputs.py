@@ -199,16 +199,21 @@ def test_a_program_that_asks_whether_it_resumes_finds_its_files_as_at_the_bounda
 
 def test_a_copy_of_a_run_works_on_its_own_files(tmp_path):
     body = """
-        append(frame := os.path.abspath(f"frame{step}"), step), append("log", step), print(step, file=held)
+        append(frame := os.path.abspath(f"frame{step}"), step), append(out / "log", step), print(step, file=held)
+        append(log, step)
         last.append(frame)
         len(last) > 3 and os.remove(last.pop(0))"""
-    script = failed_in_step_5(tmp_path / "a", body, "    held, last = open('held', 'w'), []", ranks=None)
+    before = """    import pathlib
+    held, last, out, log = open("held", "w"), [], pathlib.Path.cwd(), os.path.abspath("more")"""
+    script = failed_in_step_5(tmp_path / "a", body, before, ranks=None)
     subprocess.run(["cp", "-r", tmp_path / "a", tmp_path / "b"], check=True)
     original = tree(tmp_path / "a")
     done = resumed(tmp_path / "b" / script.name, ranks=None)
     assert tree(tmp_path / "a") == original
     found = {name: content.decode() for name, content in tree(tmp_path / "b").items() if "saved" not in name}
-    assert found == {f"frame{at}": lines(at) for at in (5, 6, 7)} | dict.fromkeys(("log", "held"), lines(*range(8)))
+    assert found == {f"frame{at}": lines(at) for at in (5, 6, 7)} | dict.fromkeys(
+        ("log", "held", "more"), lines(*range(8))
+    )
     assert "do not go back" not in done.stderr
 
 
@@ -343,3 +348,19 @@ def test_the_library_is_preloaded_beside_another_and_a_host_without_it_runs(tmp_
     assert shown() == (["libjournal.", "libm.", "$a b"], b"")
     library.unlink()
     assert shown() == (["libm.", "$a b"], b"")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("line", "status"), [("step", 0), ("step, os.getpid() == pid", 1)])
+def test_chaos_compares_the_files_and_removes_only_those_of_its_runs(tmp_path, line, status):
+    script = write(
+        tmp_path, f"{APPEND}    pid = os.getpid()\n    for step in tg.steps(8):\n        append('log', ({line}))"
+    )
+    (tmp_path / "notes").write_text("mine")
+    taskgraph = [sys.executable, "-m", "taskgraph"]
+    chaos = [*taskgraph, "chaos", "--faults", "kill rank=0 step=5 phase=snapshot.middle", "--"]
+    done = subprocess.run(
+        [*chaos, *taskgraph, "run", "-n", "1", script], cwd=tmp_path, capture_output=True, timeout=LIMIT_S
+    )
+    assert done.returncode == status, done
+    assert tree(tmp_path) == {"notes": b"mine"}

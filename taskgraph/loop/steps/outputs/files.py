@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import secrets
@@ -23,7 +24,8 @@ from taskgraph.loop.steps.outputs.journal import HOME, FileJournal
 from taskgraph.loop.steps.outputs.ownership import Ownership
 from taskgraph.loop.steps.outputs.places import JournalPlaces
 from taskgraph.loop.steps.outputs.recorder import PAUSED, FileRecorder, scope
-from taskgraph.loop.steps.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, is_within, rebased
+from taskgraph.loop.steps.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, is_within
+from taskgraph.loop.steps.outputs.relocation import Relocation
 from taskgraph.loop.steps.outputs.trimming import Trimmer
 from taskgraph.loop.steps.outputs.way_back import UndoOutcome, listed
 from taskgraph.loop.steps.outputs.written_files import Contents, WrittenFiles
@@ -78,7 +80,7 @@ class OutputFiles:
         self._named: list[str] = []
         self._ours: set[str] = set()
         self._launch = 0
-        self._is_elected = self._has_asked = False
+        self._is_elected = self._has_asked = self._has_checkpoints_here = False
         self._trimmer: Trimmer | None = None
         self._spent_ns = 0
 
@@ -128,6 +130,7 @@ class OutputFiles:
         own = [config.proof, config.directory, config.record]
         if config.checkpoint is not None and (store := locate(config.checkpoint, os.environ)).is_local:
             own += [store.path, f"{store.path}/{config.name}"]
+            self._has_checkpoints_here = is_within(store.path, self._root)
         self._follow(config.outputs, list(filter(None, own)))
         if self._recorder is not None:
             self._places.name_job(config)
@@ -156,7 +159,10 @@ class OutputFiles:
     def start(self, meet: Meet, *, resumes: bool) -> None:
         """Begin a journal, unless the job resumes. All ranks call this."""
         records = self._take_over()
-        self._launch = meet("at the start of the job", secrets.randbits(48))
+        own = secrets.randbits(48) | bool(self._why_not) << 48
+        self._launch = meet("at the start of the job", own)
+        if self._why_not and own == self._launch and self._can_resume:  # one rank speaks for all
+            log.warning("only small files that are open before the loop go back after a failure: %s", self._why_not)
         if not resumes:
             self._begin_anew(records)
             self._name_gaps()
@@ -191,23 +197,18 @@ class OutputFiles:
         """Name the open files that a resume would not bring back."""
         assert self._config is not None
         sees_all = self._recorder is not None and self._recorder.is_preloaded
-        if self._why_not and self._config.outputs and self._config.supervised is not None:
-            log.warning("only small files that are open before the loop go back after a failure: %s", self._why_not)
-        for file in self._held.of_libraries:
-            if file.close is None or file.needs_inode or self._has_asked or (sees_all and self._follows(file.path)):
-                continue
-            remedy = "open it with 'a' if tg.resuming() else 'w'"
+        unseen = [one for one in self._held.reopened if not (self._has_asked or (sees_all and self._follows(one)))]
+        remedy = "open it with 'a' if tg.resuming() else 'w'"
+        for path in unseen:
             if not self._config.outputs:
-                log.warning("%s stays open across steps, and does not go back: %s", file.path, remedy)
+                log.warning("%s stays open across steps, and does not go back: %s", path, remedy)
             elif self._can_resume:
                 better = "list it in outputs=" if sees_all else "start the job by 'taskgraph run'"
                 why = "open across steps in a library whose writes are not recorded"
-                note_gap(Gap(listed([file.path]), why, f"Either {better}, or {remedy}"))
-        adapted = {one.path for one in self._held.of_libraries}
-        for one in self._held.descriptors:
-            if one.path not in adapted and one.path not in self.written and (form := one.format()):
-                why = f"open across steps in compiled code, which keeps a part of such a file ({form}) in its memory"
-                note_gap(Gap(listed([one.path]), why, "Open and close it within each step"))
+                note_gap(Gap(listed([path]), why, f"Either {better}, or {remedy}"))
+        for path, form in self._held.without_adapter(but=self.written):
+            why = f"open across steps in compiled code, which keeps a part of such a file ({form}) in its memory"
+            note_gap(Gap(listed([path]), why, "Open and close it within each step"))
 
     @property
     def _can_resume(self) -> bool:
@@ -320,11 +321,12 @@ class OutputFiles:
 
     # ---- resuming ----
 
-    def relocation(self, saved: OutputMark | None) -> Callable[[str], str] | None:
-        """Return a function that moves a path from the working directory of a mark to this one. None: they are one."""
-        if saved is None or saved.root in (self._root, "/") or is_within(self._root, saved.root):
+    def relocation(self, saved: OutputMark | None) -> Relocation | None:
+        """Return how the run was copied or moved since a mark. None: it was not, or only starts from elsewhere."""
+        if saved is None or is_within(self._root, saved.root) or is_within(saved.root, self._root):
             return None
-        return lambda path: path if path in self.written else rebased(path, saved.root, self._root)
+        is_here = self._has_checkpoints_here or (self._places.directory / saved.journal).exists()
+        return Relocation(saved.root, self._root, self.written) if is_here else None
 
     def restore(self, saved: OutputMark | None, contents: Contents, meet: Meet, *, is_edited: bool) -> None:
         """Take the files back to a boundary. All ranks call this, when the state is accepted.
@@ -337,8 +339,8 @@ class OutputFiles:
         assert self._config is not None
         if move := self.relocation(saved):
             assert saved is not None
-            saved = saved._replace(positions=saved.positions.renamed(move))
-            contents = {move(path): one for path, one in contents.items()}
+            saved = saved._replace(positions=saved.positions.renamed(move.path))
+            contents = {move.path(path): one for path, one in contents.items()}
         with suppress(UsageError):
             self.flush()
         if not self._config.outputs:
@@ -365,6 +367,11 @@ class OutputFiles:
             offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
             self._drop(names)
+            if unopened := self._held.not_open_again(mark.positions, names):
+                log.warning(
+                    "a step had left %s open: if a later one opens it anew, that may empty it. Open it before the loop",
+                    listed(unopened),
+                )
             self._ours = {*self._ours, *contents, *outcome.ours} - {*(set(outcome.stay) - set(outcome.ours))}
         self._go_on(mark, names, outcome)
 
@@ -441,6 +448,14 @@ class OutputFiles:
                 self._held.find(has_maps=False)
             self._recorder.settle(but={one.path for one in self._held.descriptors})
 
+    def prove(self) -> None:
+        """List the outputs for ``taskgraph chaos``, when the program has ended on all ranks."""
+        if self._trimmer is not None and self._config is not None and self._config.proof is not None:
+            self._trimmer.join()
+            with self._unrecorded(), suppress(OSError, DamagedJournal):
+                outputs = self._journal.outputs(self._is_named)
+                Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
+
     def finish(self) -> None:
         """Remove what is no longer needed, since the job has finished. One with checkpoints may get more steps."""
         if self._recorder is None or self._config is None:
@@ -449,6 +464,8 @@ class OutputFiles:
             if self._trimmer is not None:
                 self._trimmer.join()
                 self._journal.attic.clear_out()
+                if self._config.proof is not None:  # nobody wants those of each run of `taskgraph chaos`
+                    shutil.rmtree(self._journal.attic.directory, ignore_errors=True)
             if self._config.checkpoint is None:
                 self._recorder.stop()
                 self._places.clear()

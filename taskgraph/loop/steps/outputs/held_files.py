@@ -123,6 +123,17 @@ class HeldFiles:
                 one.close()
 
     @property
+    def reopened(self) -> list[str]:
+        """The files that libraries close for an undo."""
+        return [one.path for one in self.of_libraries if one.close is not None and not one.needs_inode]
+
+    def without_adapter(self, but: Container[str]) -> list[tuple[str, str]]:
+        """Return the path and the format of each file that would need an adapter."""
+        adapted = {one.path for one in self.of_libraries}
+        others = (one for one in self.descriptors if one.path not in adapted and one.path not in but)
+        return [(one.path, form) for one in others if (form := one.format())]
+
+    @property
     def pinned(self) -> set[str]:
         """The files that cannot be closed, so that their content has to go back in place."""
         return {*self.mapped, *(one.path for one in self.of_libraries if one.needs_inode)}
@@ -139,11 +150,16 @@ class HeldFiles:
                 waiting.remove(place)
             elif path in undone and path not in saved.paths:  # the loop had closed it, and its end is written
                 path = os.devnull
-            with suppress(FileNotFoundError):  # the loop had removed it
+            with suppress(OSError):  # the loop had removed it, or another thread has closed it
                 one.connect(path, None if place is None or path in stay else min(place[1], os.path.getsize(path)))
                 offsets[one.fd] = one.offset
         self._runtimes.seek(offsets)
         return offsets
+
+    def not_open_again(self, saved: Positions, names: Mapping[str, str]) -> set[str]:
+        """Return the files that had a stream at a boundary, and have none in this run."""
+        now = {names.get(one.path, one.path) for one in self.descriptors}
+        return {path for path, _ in saved.streams} - now - saved.of_libraries.keys()
 
     def reopen(self, saved: Positions, names: Mapping[str, str]) -> None:
         """Let the libraries go on in their files. All ranks call this."""

@@ -81,6 +81,11 @@ class FileJournal:
         """Return the newest boundary. No snapshot is newer."""
         return max((one.first for one in self._spans()), default=None)
 
+    def outputs(self, is_named: Callable[[str], bool]) -> dict[str, bool]:
+        """Return the paths of the outputs, and whether a call of `on_commit` has written each."""
+        ownership = self._ownership(self._spans())
+        return {str(self.root / path): ownership.of(path).is_committed for path in ownership.outputs(is_named)}
+
     # ---- trimming ----
 
     def trim(self, needed: Collection[int], recent: int, limit: int) -> None:
@@ -157,6 +162,15 @@ class FileJournal:
         for one in () if is_early else starts:
             shutil.rmtree(one, ignore_errors=True)
         return plan
+
+    def undo_all(self, start: Path) -> list[str]:
+        """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
+        changes = _records_of(start / "0.log", within=start)
+        paths = {path for one in changes for path in one.paths}
+        plan = plan_undo(Ownership(), [], changes, Surroundings(self._status, bool, self._is_kept, half_undone=paths))
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self._carry_out(plan, ())
+        return [path for path, why in plan.left.items() if why]
 
     def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
         """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from taskgraph.loop.steps.outputs.records import START, Change, is_within, rebased
+from taskgraph.loop.steps.outputs.records import COMMIT, START, Change, is_within, rebased
 
 
 class Standing(NamedTuple):
@@ -23,6 +23,8 @@ class Standing(NamedTuple):
         The number of descriptors that write it. While there are any, or were at a death, its state is unknown.
     time, sizes
         The latest time with which a process has left it, and the sizes that it had at this tick of the clock.
+    is_committed
+        A call of `on_commit` has written it.
     """
 
     is_ours: bool = False
@@ -31,6 +33,7 @@ class Standing(NamedTuple):
     writers: int = 0
     time: int = 0
     sizes: tuple[int, ...] = ()
+    is_committed: bool = False
 
     def differs(self, size: int, time: int | None) -> bool:
         """Return whether the file is not as the job has left it. A copy of the file has no `time` to compare."""
@@ -47,7 +50,7 @@ class Standing(NamedTuple):
         if time < self.time:
             return self._replace(writers=writers)
         sizes = (*self.sizes[-63:], size) if time == self.time else (size,)
-        return Standing(self.is_ours, self.is_shared, self.is_changed, writers, time, sizes)
+        return Standing(self.is_ours, self.is_shared, self.is_changed, writers, time, sizes, self.is_committed)
 
 
 _UNKNOWN = Standing()
@@ -99,7 +102,8 @@ class Ownership:
         elif kind in ("rewrite", "emptied"):
             self.files[path] = Standing(True, False, old.is_changed or in_loop, old.writers + (kind == "rewrite"))
         elif kind in ("open", "size", "bytes"):
-            self.files[path] = Standing(*old[:2], old.is_changed or in_loop, old.writers + (kind == "open"), *old[4:])
+            writers = old.writers + (kind == "open")
+            self.files[path] = old._replace(is_changed=old.is_changed or in_loop, writers=writers)
         elif kind == "left" and path in self.files:
             self.files[path] = old.left(record.size, record.time)
         elif kind in ("ours", "shared"):
@@ -108,6 +112,8 @@ class Ownership:
         elif kind in ("removed", "rmdir", "renamed", "moved"):
             self._take_away(record)
             return old.is_ours, is_disturbed
+        if record.phase == COMMIT and path in self.files:
+            self.files[path] = self.files[path]._replace(is_committed=True)
         if not in_loop and self.of(path).is_ours:
             self.first.setdefault(path, False)
         return self.of(path).is_ours, is_disturbed

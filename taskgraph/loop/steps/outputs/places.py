@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -15,9 +16,20 @@ from taskgraph.config import Config, variable_of
 from taskgraph.loop.steps.outputs.journal import HOME, FileJournal
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
+ABANDONED_S = 7 * 86400
+"""A job without checkpoints that has had no boundary for so many seconds has failed."""
+_PASSING = "launch-"
+OUTER = "TG_OUTER_JOURNAL"
+"""The variable by which ``taskgraph check`` records the programs that it starts."""
+
 
 def _digest(*parts: object) -> str:
     return xxhash.xxh3_64_hexdigest(ascii(parts).encode())
+
+
+def directory_of_check(root: str, outer: str) -> Path:
+    """Return where the jobs of one ``taskgraph check`` have their journals, apart from those of real runs."""
+    return Path(root, HOME, f"check-{_digest(outer)}")
 
 
 class JournalPlaces:
@@ -36,6 +48,8 @@ class JournalPlaces:
         if script == "-m" and "-m" in sys.orig_argv:  # Python is still importing the package of the module
             script = sys.orig_argv[sys.orig_argv.index("-m") + 1]
         self._root, self.directory = root, Path(root, HOME, f"of-{os.path.basename(script)[:100]}")
+        if (outer := environ.get(OUTER)) is not None:
+            self.directory = directory_of_check(root, outer)
         of_job = map(environ.get, (variable_of("name"), variable_of("checkpoint"), "SLURM_ARRAY_TASK_ID"))
         self._command = f"start-{_digest(sys.argv[1:], *of_job)}"
         launch = environ.get(variable_of("supervised")) or environ.get("PMIX_NAMESPACE")
@@ -46,7 +60,7 @@ class JournalPlaces:
         """Say which job this is. Without checkpoints a job lasts as long as its ``taskgraph run``."""
         attempt = SupervisedAttempt.of(config.supervised)
         store = None if config.checkpoint is None else config.checkpoint.removeprefix(f"{self._root}/")
-        self._job = f"{config.name}.{_digest(store or (attempt and attempt.supervisor_id))}"
+        self._job = f"{config.name}.{_digest(store) if store else f'{_PASSING}{attempt and attempt.supervisor_id}'}"
         if self.directory.exists():  # if this launch is refused, a later one with other arguments finds its records
             with suppress(OSError):
                 self.start.mkdir(0o700, exist_ok=True)
@@ -68,7 +82,9 @@ class JournalPlaces:
         """Return those of the launches of this job that have not reached their loop, the first one first."""
         found = []
         for start in self.directory.glob("start-*"):
-            with suppress(FileNotFoundError):
+            with suppress(OSError):
+                if start.lstat().st_uid != os.geteuid():
+                    continue
                 jobs = [name for name in os.listdir(start) if not name.startswith(("0.", "held.", "incomplete"))]
                 if self._job in jobs or (not jobs and start.name.startswith(self._command)):
                     with (start / "0.log").open("rb") as log:
@@ -76,7 +92,11 @@ class JournalPlaces:
         return [start for _, start in sorted(found)]
 
     def clear(self, but: str = "") -> None:
-        """Remove what earlier runs of this job have left."""
+        """Remove what earlier runs of this job have left, and the journals of failed jobs that cannot resume."""
+        for directory in self.directory.glob(f"*.{_PASSING}*"):
+            with suppress(OSError):
+                if directory.stat().st_mtime < time.time() - ABANDONED_S:
+                    shutil.rmtree(directory)
         for directory in (*self.starts(), self.start, *self.journals()):
             if directory.name != but:
                 shutil.rmtree(directory, ignore_errors=True)

@@ -42,11 +42,12 @@ class _Settings(ctypes.Structure):
     )
 
 
-def scope(root: str, named: Sequence[str], own: Sequence[str]) -> bytes:
+def scope(root: str, named: Sequence[str], own: Sequence[str], *, in_children: bool = False) -> bytes:
     """Return the rules that say which paths are followed. The longest one that matches takes precedence."""
     caches = map(os.environ.get, ("TMPDIR", "XDG_CACHE_HOME"))
     never = [*_SYSTEM, sys.prefix, sys.base_prefix, *filter(None, caches), *own]
-    rules = {"/": "+"} | dict.fromkeys(map(os.path.realpath, never), "-") | {root: "+"}
+    usual = "!" if in_children else "+"
+    rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), "-") | {root: usual}
     rules |= dict.fromkeys(named, "!") | {os.path.join(root, HOME): "-"}
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
@@ -71,7 +72,7 @@ class FileRecorder:
         self.is_preloaded = hasattr(ctypes.CDLL(None), "tg_journal_attach")
         self._library = library = ctypes.CDLL(None if self.is_preloaded else str(LIBRARY))
         library.tg_journal_process.restype, library.tg_journal_opening.restype = ctypes.c_int64, ctypes.c_char_p
-        self._memory, self._notes = os.memfd_create("taskgraph-journal"), -1
+        self._memory, self._notes = library.tg_journal_make_memory(), -1
         os.ftruncate(self._memory, ctypes.sizeof(_Settings))
         self.settings = _Settings.from_buffer(mmap.mmap(self._memory, 0))
         self.settings.token, self.settings.root = secrets.randbits(62) + 1, os.fsencode(root)
@@ -85,7 +86,12 @@ class FileRecorder:
             raise UsageError("outputs= has too many paths: name their directories instead")
         ctypes.memmove(self.settings.scope, rules, len(rules))
         if in_children:
-            os.environ[_FOR_CHILDREN] = f"{self.settings.token}{_name_of(self._memory)}"
+            os.environ[_FOR_CHILDREN] = self.address
+
+    @property
+    def address(self) -> str:
+        """What the library of a child process needs to record by these settings."""
+        return f"{self.settings.token}{_name_of(self._memory)}"
 
     def follows(self, path: str) -> bool:
         """Return whether a real path may be an output."""
@@ -94,7 +100,7 @@ class FileRecorder:
     def record_start(self, directory: Path | None) -> None:
         """Record the code before the loop. Without a directory nothing is kept, and the records stay in memory."""
         if directory is None:
-            self._notes = os.memfd_create("taskgraph-notes")
+            self._notes = self._library.tg_journal_make_memory()
         self.settings.directory = os.fsencode(directory or _name_of(self._notes))
         self.settings.phase = ord(_NOTES if directory is None else START)
 

@@ -1,35 +1,63 @@
-"""Let the variables of a run that was copied or moved name its own files."""
+"""Let a run that was copied or moved name its own files."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Container
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
-from taskgraph.loop.state.entries import Entry, Slot
-
-
-def relocate(entries: Iterable[Entry], assign: Callable[[Slot, object], None], move: Callable[[str], str]) -> None:
-    """Move the paths among the values of a state, also within lists, tuples and sets."""
-    for slot in (one.slot for one in entries):
-        if (moved := _moved(slot.value, move)) is not slot.value:
-            assign(slot, moved)
+from taskgraph.loop.resume.edits import Start, text_of
+from taskgraph.loop.state.entries import Slot, entries_of
+from taskgraph.loop.state.snapshot import LoopState
+from taskgraph.loop.steps.outputs.records import rebased
 
 
-def _moved(value: Any, move: Callable[[str], str]) -> Any:
-    if type(value) is str or isinstance(value, PurePath):
-        path = move(str(value))
-        return value if path == str(value) else type(value)(path)
-    if type(value) is dict:
-        value.update((key, _moved(one, move)) for key, one in list(value.items()) if isinstance(one, str | PurePath))
-    elif type(value).__name__ in ("list", "deque", "set", "tuple") and type(value).__module__ in (
-        "builtins",
-        "collections",
-    ):
-        items = [_moved(one, move) if isinstance(one, str | PurePath | tuple) else one for one in value]
-        if any(new is not old for new, old in zip(items, value, strict=True)):
-            if type(value) is tuple:
-                return tuple(items)
-            value.clear()
-            (value.update if type(value) is set else value.extend)(items)
-    return value
+class Relocation(NamedTuple):
+    """The change of the working directory of a run.
+
+    Attributes
+    ----------
+    fixed
+        The paths that the program itself has opened in this run. They stay, wherever they lie.
+    """
+
+    old: str
+    new: str
+    fixed: Container[str] = ()
+
+    def path(self, path: str) -> str:
+        """Return what a saved path is now."""
+        return path if path in self.fixed else rebased(path, self.old, self.new)
+
+    def start(self, saved: bytes, state: LoopState) -> bytes:
+        """Return how a loop would have begun in the new directory. So a path that has only moved is no edit."""
+        start, back = Start.decode(saved), Relocation(self.new, self.old)
+        values = dict(start.values or {})
+        for path, one in state.entries().items():
+            value = one.slot.value
+            if path in values and isinstance(value, str | PurePath) and (then := back._moved(value)) is not value:
+                is_same = entries_of([Slot(path, then)], {})[path].digest == values[path][0]
+                values[path] = (one.digest, one.form, text_of(one)) if is_same else values[path]
+        return start._replace(values=values).encode()
+
+    def variables(self, state: LoopState) -> None:
+        """Move the paths among the values of a state, also within its containers."""
+        for slot in (one.slot for one in state.entries().values()):
+            if (moved := self._moved(slot.value)) is not slot.value:
+                state.assign(slot, moved)
+
+    def _moved(self, value: Any) -> Any:
+        if type(value) is str or isinstance(value, PurePath):
+            path = self.path(str(value))
+            return value if path == str(value) else type(value)(path)
+        if type(value) is dict:
+            value.update({key: self._moved(one) for key, one in value.items() if isinstance(one, str | PurePath)})
+        elif type(value) in (list, deque, set, tuple):
+            items = [self._moved(one) if isinstance(one, str | PurePath | tuple) else one for one in value]
+            if any(new is not old for new, old in zip(items, value, strict=True)):
+                if type(value) is tuple:
+                    return tuple(items)
+                value.clear()
+                (value.update if type(value) is set else value.extend)(items)
+        return value

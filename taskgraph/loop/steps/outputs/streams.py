@@ -24,11 +24,14 @@ class Descriptor(NamedTuple):
     fd: int
     path: str
     flags: int
+    inode: int
 
     @property
     def offset(self) -> int:
         """Where the next byte goes, unless it is appended."""
-        return os.lseek(self.fd, 0, os.SEEK_CUR)
+        with suppress(OSError):  # another thread may have closed it
+            return os.lseek(self.fd, 0, os.SEEK_CUR)
+        return 0
 
     def format(self) -> str | None:
         """Return the format of the file, if its libraries are known to keep a part of a file in their memory."""
@@ -43,6 +46,8 @@ class Descriptor(NamedTuple):
 
     def connect(self, path: str, offset: int | None) -> None:
         """Let it write to the file that has this path now, at an offset or at the end."""
+        if os.fstat(self.fd).st_ino != self.inode:  # another thread has closed it, and the number is in use again
+            return
         if not os.path.samestat(os.fstat(self.fd), os.stat(path)):
             other = os.open(path, self.flags & (os.O_ACCMODE | os.O_APPEND))
             os.dup2(other, self.fd, os.get_inheritable(self.fd))
@@ -59,10 +64,9 @@ def descriptors(follows: Callable[[str], bool]) -> list[Descriptor]:
             if fd <= 2:
                 standard.add(path)
             elif path.startswith("/") and path not in standard and follows(path):
-                flags = fcntl.fcntl(fd, fcntl.F_GETFL)
-                found += [Descriptor(fd, path, flags)] * bool(
-                    flags & os.O_ACCMODE and stat.S_ISREG(os.fstat(fd).st_mode)
-                )
+                flags, status = fcntl.fcntl(fd, fcntl.F_GETFL), os.fstat(fd)
+                if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode):
+                    found.append(Descriptor(fd, path, flags, status.st_ino))
     return found
 
 

@@ -53,7 +53,7 @@ class WrittenFiles:
         self._too_large: set[str] = set()
         self._has_looked = False
 
-    def __contains__(self, path: str) -> bool:
+    def __contains__(self, path: object) -> bool:
         return path in self._first
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:

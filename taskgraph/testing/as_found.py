@@ -1,0 +1,57 @@
+"""Let programs run in the user's directory, and leave its files as they were."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from taskgraph.backends.preload import LIBRARY
+from taskgraph.loop.steps.outputs.journal import FileJournal
+from taskgraph.loop.steps.outputs.places import OUTER, directory_of_check
+from taskgraph.loop.steps.outputs.recorder import FileRecorder, scope
+from taskgraph.loop.steps.outputs.way_back import listed
+
+log = logging.getLogger(__name__)
+
+
+@contextmanager
+def files_as_found(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Yield an environment for programs, and then undo all that these have done to files.
+
+    The programs load two copies of the library: one for the journal of their job, and one behind it for ours.
+    """
+    root = os.getcwd()
+    try:
+        recorder = FileRecorder(root)
+    except OSError as error:
+        log.warning("the files that the program writes stay as it leaves them: %s", error)
+        yield dict(environ)
+        return
+    jobs = directory_of_check(root, recorder.address)
+    own = jobs.with_name(f"{jobs.name}-before")
+    recorder.follow(scope(root, [], [], in_children=True), in_children=False)
+    recorder.record_start(own / "start")
+    with tempfile.TemporaryDirectory(prefix="taskgraph-") as folder:
+        copies = [str(shutil.copy(LIBRARY, Path(folder, name))) for name in ("inner.so", "outer.so")]
+        preloaded = ":".join(filter(None, [environ.get("LD_PRELOAD"), *copies]))
+        try:
+            yield {**environ, "LD_PRELOAD": preloaded, OUTER: recorder.address}
+        finally:
+            recorder.stop()
+            _undo(own, jobs)
+
+
+def _undo(own: Path, jobs: Path) -> None:
+    if left := FileJournal(own / "undo").undo_all(own / "start"):
+        log.warning("these files are not as they were: %s. Their old content may be in %s", listed(left), own)
+    attics = [FileJournal(one).attic.directory for one in jobs.glob("*")]
+    for directory in (*attics, jobs, *([] if left else [own])):
+        shutil.rmtree(directory, ignore_errors=True)
+    for directory in (own.parent / "undone", own.parent):
+        with suppress(OSError):
+            directory.rmdir()
