@@ -12,8 +12,8 @@ from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, Usage
 from taskgraph.job import Job, TaskBuilder
 from taskgraph.loop import adapters as _adapters  # noqa: F401  # it offers them
 from taskgraph.loop.state import seeds as _seeds  # noqa: F401  # it notes the seeds that the script gives from now on
-from taskgraph.loop.state.register import register, register_global, scratch
-from taskgraph.loop.steps.api import on_commit, resuming, steps
+from taskgraph.loop.state.register import Marker, register, register_global, scratch
+from taskgraph.loop.steps.api import on_commit, protect, resuming, steps
 from taskgraph.program import topology
 from taskgraph.program.channel import InboundChannel, OutboundChannel
 from taskgraph.program.context import Context
@@ -34,6 +34,7 @@ __all__ = [
     "GraphError",
     "InboundChannel",
     "Job",
+    "Marker",
     "OutboundChannel",
     "Task",
     "TaskBuilder",
@@ -42,6 +43,7 @@ __all__ = [
     "__version__",
     "load_checkpoint",
     "on_commit",
+    "protect",
     "register",
     "register_global",
     "resuming",

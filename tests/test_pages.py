@@ -165,6 +165,30 @@ BLOCK
 assert (step, total.tolist()) == (999, [1, 1])
 """,
     "api.md: tg.register(Solver, save=Solver.get_state, restore=Solver.set_state)": SOLVER,
+    "api.md: tg.protect(trainer)": """
+class Trainer:
+    done = 0
+def protect(trainer, steps):
+    def train():
+        with steps(3) as marker:
+            trainer.done += len(list(marker))
+    trainer.train = train
+tg.register(Trainer, protect=protect)
+trainer = Trainer()
+BLOCK
+assert trainer.done == 3
+""",
+    "api.md: def protect(solver, steps):": """
+class Solver:
+    done = 0
+    def advance(self):
+        self.done += 1
+BLOCK
+tg.register(Solver, protect=protect)
+solver = tg.protect(Solver())
+solver.solve(3)
+assert solver.done == 3
+""",
     "api.md: timers = tg.scratch({})": "BLOCK\nassert timers == {}",
 }
 

@@ -16,10 +16,11 @@ from taskgraph.loop.run.process.process_wide import own_outputs
 from taskgraph.loop.run.process.shared import SharedObjects
 from taskgraph.loop.run.sandbox.executors import wait_for_calls
 from taskgraph.loop.state import holdings, settings
-from taskgraph.loop.state.adapter import adapter_of
+from taskgraph.loop.state.adapter import USE_STEPS, adapter_of
 from taskgraph.loop.state.by_name import named_in_texts, not_kept
 from taskgraph.loop.state.cached_results import OWN_CACHE
 from taskgraph.loop.state.digest import Prints, checksum, fingerprint
+from taskgraph.loop.state.directories import InSharedDirectory
 from taskgraph.loop.state.entries import Entry, Slot, entries_of
 from taskgraph.loop.state.form import form_of
 from taskgraph.loop.state.kinds import BASE
@@ -87,6 +88,8 @@ class TaskVariables(LoopState):
             for path, value, kind in reach(roots, self._leave_out, modules=modules)
             if not (adapter_of(type(value)).is_whole and value in private)  # a figure is restored part by part
         }
+        for path in [path for path, (_, kind) in found.items() if isinstance(kind, InSharedDirectory)]:
+            raise Unkeepable(path, f"saved by all ranks together. {USE_STEPS}")
         inside = [value for value, _ in found.values()]
         self.outside = SharedObjects(self._top, self._frames, self._leave_out, inside, modules, private)
         return found

@@ -58,6 +58,8 @@ class Adapter(NamedTuple):
         For a compiled function that keeps the first values of its global variables: returns the function of Python.
     lacks_position
         For an iterable with a `state_dict`: returns why a loop cannot resume from that, or None if it can.
+    covers
+        The packages whose objects are saved with one, if it leads to them.
     is_whole
         Whether it is pickled with all that it refers to, and not compared after a restart.
     by_attributes
@@ -79,6 +81,7 @@ class Adapter(NamedTuple):
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
     source: Callable[[Any], types.FunctionType | None] | None = None
     lacks_position: Callable[[Any], str | None] | None = None
+    covers: tuple[str, ...] = ()
     is_whole: bool = False
     by_attributes: bool = False
     is_constant: bool = False
@@ -323,6 +326,22 @@ def give(cls: type | str, adapter: Adapter) -> None:
     """Add an adapter that `taskgraph.register` has made."""
     (_of_packages if _loading else _of_program)[cls] = adapter
     forget_all()
+
+
+protectors: dict[type | str, Callable[[Any, Any], object]] = {}
+"""What `taskgraph.register` was given as ``protect=``, by class."""
+
+
+def give_protector(cls: type | str, protect: Callable[[Any, Any], object]) -> None:
+    """Add one of these. An adapter does not replace that of the program."""
+    if not (_loading and cls in protectors):
+        protectors[cls] = protect
+
+
+def protector_of(cls: type) -> Callable[[Any, Any], object] | None:
+    """Return the function that marks the steps of the objects of a class."""
+    load_adapters()
+    return next((one for base in cls.__mro__ for key, one in protectors.items() if _is(base, key)), None)
 
 
 def given(cls: type | str) -> Adapter | None:

@@ -6,10 +6,11 @@ import importlib
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any, Protocol, Self, TypeVar
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from taskgraph.loop.state.adapter import (
     Adapter,
     full_name,
     give,
+    give_protector,
     given,
     given_names,
     libraries,
@@ -26,6 +28,7 @@ from taskgraph.loop.state.adapter import (
 )
 from taskgraph.loop.state.attributes import ATOMS
 from taskgraph.loop.state.digest import fingerprint
+from taskgraph.loop.state.directories import InDirectory, InSharedDirectory
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.kinds import SCRATCH
 from taskgraph.loop.state.origin import imported
@@ -36,6 +39,30 @@ T = TypeVar("T")
 _GLOBAL = "the state "
 
 
+class Marker(Protocol):
+    """One call of a library that makes steps. ``steps(n)`` of ``protect=`` returns it, for `n` steps or for None.
+
+    It is an iterator over the numbers of the steps, and a context around the call. The first `next` restores the
+    state, and returns the step to begin with; the iterator is empty if the call had ended. Each further `next` belongs
+    between two steps, on all ranks, and may take a snapshot. The end of the context ends the last step.
+
+    Examples
+    --------
+    >>> def protect(solver, steps):  # doctest: +SKIP
+    ...     def solve(n):
+    ...         with steps(n) as marker:
+    ...             for _ in marker:
+    ...                 solver.advance()
+    ...
+    ...     solver.solve = solve
+    """
+
+    def __enter__(self) -> Self: ...
+    def __exit__(self, kind: type[BaseException] | None, /, *details: object) -> None: ...
+    def __iter__(self) -> Self: ...
+    def __next__(self) -> int: ...
+
+
 def register(
     cls: type[T] | str,
     *,
@@ -43,6 +70,11 @@ def register(
     restore: Callable[[T, Any], object] | None = None,
     make: Callable[..., T] | None = None,
     scratch: bool = False,
+    write: Callable[[T, Path], object] | None = None,
+    read: Callable[[T, Path], object] | None = None,
+    collective: bool = False,
+    covers: str | Iterable[str] = (),
+    protect: Callable[[T, Callable[[int | None], Marker]], object] | None = None,
 ) -> None:
     """Say how the objects of a class, and of its subclasses, are saved and restored.
 
@@ -61,6 +93,18 @@ def register(
         each object is replaced by a new one. With `scratch` it is called without an argument.
     scratch
         The result does not depend on what the objects contain, so they are not restored.
+    write, read
+        In place of `save` and `restore`, for a library that has checkpoint files of its own. ``write(obj, directory)``
+        writes files into an empty directory in memory, and ``read(obj, directory)`` finds them there. The directory is
+        a `Path`, and exists only during the call.
+    collective
+        All ranks call `write` together, and `read` too. Those of a host share the directory, and `read` finds the
+        files of all hosts. Only for `taskgraph.steps`.
+    covers
+        Names of packages. Their objects that an object leads to are saved with it, and are left alone otherwise. Only
+        for `taskgraph.steps`.
+    protect
+        ``protect(obj, steps)`` is what `taskgraph.protect` calls. It makes the library mark its steps: see `Marker`.
 
     Raises
     ------
@@ -73,19 +117,46 @@ def register(
     """
     name = _name_of(cls)
     call = f"tg.register({name})"
+    _check(call, "protect(obj, steps)", protect, 2)
+    packages = (covers,) if isinstance(covers, str) else tuple(covers)
+    if write or read or collective:
+        if save or restore or make or scratch:
+            raise UsageError(f"{call}: write= and read= take the place of save=, restore=, make= and scratch=")
+        _check(call, "write(obj, directory)", write, 2, is_needed=True)
+        _check(call, "read(obj, directory)", read, 2, is_needed=True)
+        give(cls, _in_directory(name, write, read, collective)._replace(covers=packages))
+    elif protect is None or save or restore or make or scratch or packages:
+        give(cls, _by_state(cls, name, save, restore, make, scratch)._replace(covers=packages))
+    if protect is not None:
+        give_protector(cls, protect)
+
+
+def _in_directory(name: str, write: Any, read: Any, is_collective: bool) -> Adapter:
+    def refuse_new(value: object, is_state: bool) -> None:
+        if is_state:
+            raise CannotCopy(
+                f"the loop has made this {name}, so read= has no object to restore: make it before the loop"
+            )
+
+    kind = InSharedDirectory if is_collective else InDirectory
+    calls = partial(_call, "write", name, write), partial(_call, "read", name, read)
+    return Adapter(kind(*calls), reduce=refuse_new, named_state=lambda value: {}, is_given=True)
+
+
+def _by_state(cls: type | str, name: str, save: Any, restore: Any, make: Any, scratch: bool) -> Adapter:
+    call = f"tg.register({name})"
     if scratch and (save or restore):
         raise UsageError(f"{call}: scratch=True saves nothing: leave it out, or leave out save= and restore=")
     if not scratch and (save is None or (restore is None and make is None)):
-        raise UsageError(f"{call} needs save= and restore=, or save= and make=, or scratch=True")
+        raise UsageError(f"{call} needs save= and restore=, or save= and make=, or write= and read=, or scratch=True")
     _check(call, "save(obj)", save, 1)
     _check(call, "restore(obj, state)", restore, 2)
     _check(call, "make()" if scratch else "make(state)", make, 0 if scratch else 1)
     reduce = _Reduce(cls, name, save, make)
     if save is None:
-        give(cls, Adapter(SCRATCH, reduce=reduce, is_given=True))
-    else:
-        kind = None if restore is None else _Registered(name, save, restore)
-        give(cls, Adapter(kind, reduce=reduce, named_state=partial(_named_state, save), is_given=True))
+        return Adapter(SCRATCH, reduce=reduce, is_given=True)
+    kind = None if restore is None else _Registered(name, save, restore)
+    return Adapter(kind, reduce=reduce, named_state=partial(_named_state, save), is_given=True)
 
 
 def register_global(name: str, *, save: Callable[[], Any], restore: Callable[[Any], object]) -> None:

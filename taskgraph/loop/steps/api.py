@@ -1,27 +1,29 @@
-"""`steps`, `resuming` and `on_commit`."""
+"""`steps`, `protect`, `resuming` and `on_commit`."""
 
 from __future__ import annotations
 
 import atexit
 import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
+import inspect
 import operator
 import sys
 import threading
 import types
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, SupportsIndex, TypeVar, overload
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
 
 from taskgraph._native.aligned import align_arrays
 from taskgraph.backends.mpi_finalize import is_job_running
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import name_of_loop
 from taskgraph.loop.cpython.trials import require_loops
-from taskgraph.loop.state.adapter import begin_steps
+from taskgraph.loop.state.adapter import begin_steps, full_name, protector_of
 from taskgraph.loop.state.audit import listeners
 from taskgraph.loop.state.loop_frame import loop_frame
-from taskgraph.loop.state.origin import add_package_of
+from taskgraph.loop.state.origin import add_package_of, is_of_program
+from taskgraph.loop.state.register import Marker
 from taskgraph.loop.state.zeros import Zeros
-from taskgraph.loop.steps.items import items_of
+from taskgraph.loop.steps.items import Items, items_of
 from taskgraph.loop.steps.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.loop.steps.loop import Loop
 from taskgraph.loop.steps.outputs.files import OutputFiles
@@ -164,6 +166,19 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
     >>> for step in tg.steps(1000, checkpoint="checkpoints"):  # doctest: +SKIP
     ...     comm.Allreduce(local, total)
     """
+    names = _checked(keep, scratch)
+    caller = sys._getframe(1)
+    return Steps(
+        _source(what),
+        name_of_loop(caller.f_code, caller.f_lasti),
+        cast("Sequence[object] | None", keep),
+        names,
+        options,
+    )
+
+
+def _checked(keep: object, scratch: Iterable[str]) -> list[str]:
+    """Raise `UsageError` unless a loop can run with these arguments. Return the names of `scratch`."""
     if not isinstance(keep, list | tuple | None):
         raise UsageError(f"keep= is a {type(keep).__name__}, and not a list of objects: write keep=[u]")
     names = [scratch] if isinstance(scratch, str) else list(scratch)
@@ -171,8 +186,7 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
         if not isinstance(one, str):
             raise UsageError(f"scratch= has a {type(one).__name__}, and takes the names of variables: scratch=['pid']")
     require_loops()
-    caller = sys._getframe(1)
-    return Steps(_source(what), name_of_loop(caller.f_code, caller.f_lasti), keep, names, options)
+    return names
 
 
 def _source(what: Sequence[Any]) -> Iterable[Any] | None:
@@ -184,6 +198,83 @@ def _source(what: Sequence[Any]) -> Iterable[Any] | None:
         if len(what) == 1 and (isinstance(what[0], Iterable) or hasattr(what[0], "__getitem__")):
             return what[0]  # type: ignore[no-any-return]
     raise UsageError(f"tg.steps({', '.join(map(repr, what))}): give the integers that range takes, or one iterable")
+
+
+class _Marker:
+    """The `Marker` of one call of a library."""
+
+    def __init__(self, loop: Loop, items: Items) -> None:
+        self._steps, self._items = cast("Generator[int, None, None]", loop.run()), items
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, /, *details: object) -> None:
+        if kind is None and inspect.getgeneratorstate(self._steps) == inspect.GEN_SUSPENDED:
+            self._items.has_ended = True
+            next(self._steps, None)
+        self._steps.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> int:
+        return next(self._steps)
+
+
+def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> T:
+    """Protect the loop that an object of a library runs, such as a trainer or a simulation, and return the object.
+
+    It is the same job as with `steps`. After a failure the script runs again, and the call of the library makes only
+    the steps that remain.
+
+    Parameters
+    ----------
+    obj
+        An object of a class that has an adapter, or that `taskgraph.register` was given with ``protect=``.
+    keep, scratch, **options
+        As for `steps`.
+
+    Raises
+    ------
+    UsageError
+        taskgraph does not know how the object makes its steps, or an argument is wrong.
+
+    Examples
+    --------
+    >>> tg.protect(trainer)  # doctest: +SKIP
+    >>> trainer.train()  # doctest: +SKIP
+    """
+    names, cls = _checked(keep, scratch), type(obj)
+    if (protector := protector_of(cls)) is None:
+        raise UsageError(_UNKNOWN.format(name=full_name(cls)))
+
+    def marker(count: int | None = None) -> Marker:
+        frame = sys._getframe(1)
+        while not is_of_program(frame.f_globals.get("__name__")) and frame.f_back is not None:
+            frame = frame.f_back
+        session, items = _process.session_for(frame, options), items_of(_source([count]))
+        return _Marker(Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, obj), items)
+
+    if id(obj) not in _protected:
+        _protected[id(obj)] = obj
+        protector(obj, marker)
+    return obj
+
+
+_protected: dict[int, object] = {}
+_UNKNOWN = """\
+tg.protect does not know how an object of class {name} makes its steps. Write a loop over tg.steps that makes one at a \
+time, or teach it:
+
+    def protect(obj, steps):
+        def run(n):                     # in place of the method that makes n steps
+            with steps(n) as marker:
+                for step in marker:     # or call next(marker) from a callback, between two steps
+                    ...
+        obj.run = run
+
+    tg.register("{name}", protect=protect)"""
 
 
 def resuming(**options: Any) -> bool:

@@ -41,6 +41,8 @@ class Items:
         Whether a later run may add items to a loop that has ended.
     last
         A checksum of the last item, which shows whether a resume has drawn the same one. 0: there is none.
+    has_ended
+        Whether the current step is the last one, although there are more items.
     """
 
     can_go_on = False
@@ -49,6 +51,7 @@ class Items:
         self._source = source
         self._start = b""
         self.last = 0
+        self.has_ended = False
         self.length: int | None = None
         if isinstance(source, Sized):
             with suppress(TypeError):  # a loader has no length if its data set has none

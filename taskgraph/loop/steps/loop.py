@@ -52,6 +52,8 @@ class Loop:
         The frame that contains the loop, and which of its loops this is.
     keep, scratch
         As in `taskgraph.steps`.
+    owner
+        The object of a library that makes the steps, while the frame waits for it. None: the frame has a ``for``.
 
     Attributes
     ----------
@@ -67,9 +69,10 @@ class Loop:
         items: Items,
         keep: Sequence[object] | None,
         scratch: Collection[str],
+        owner: object = None,
     ) -> None:
         self._session, self._frame, self._name, self._items = session, frame, name, items
-        self._keep, self._scratch = keep, scratch
+        self._keep, self._scratch, self._owner = keep, scratch, owner
         self._line, self._head = frame.f_lineno, frame.f_lasti
         self._place = len(session.marks)
         outer = session.loops[-1] if session.loops else None
@@ -124,6 +127,8 @@ class Loop:
                 count.step += 1
                 if marks[place] is not None:  # that of the start of this step, and those of the loops within it
                     marks[place:], self._session.refusal = [None], None
+                if self._items.has_ended:
+                    return
             stride.left -= count.step - first
             if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
                 stride.left = stride.left or 1
@@ -168,7 +173,7 @@ class Loop:
         with self._refusals(), without_collections():
             iterator = self._items.as_state()
             self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
-            self._state = Variables(self._frame, self._keep, self._scratch, iterator)
+            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owner)
             nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
                 session.claim(nbytes + self._state.growth().certain)
@@ -281,7 +286,8 @@ class Loop:
 
     def _end(self) -> None:
         """Go on after the last step."""
-        session, can_go_on, saved = self._session, self._items.can_go_on, None
+        session, saved = self._session, None
+        can_go_on = self._items.can_go_on and self.count.step == self.count.steps
         self._is_over = True
         trace.reached("state", self)
         if session.saved is None:
@@ -294,6 +300,8 @@ class Loop:
         """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
         self._session.marks[self._place] = None
         self._session.handlers.leave_loop()
+        if self._owner is not None:  # by an exception
+            return
         code, offset = self._frame.f_code, self._frame.f_lasti
         last = last_exit(code, self._head) if is_left_on_purpose(code, offset) else BY_EXCEPTION
         self._session.meetings.leave(function_id(code.co_filename, code.co_name), self._frame.f_lineno or 0, last)

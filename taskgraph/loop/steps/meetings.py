@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -13,6 +14,7 @@ import xxhash
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Rank
+from taskgraph.loop.state.directories import Files, Ranks
 from taskgraph.loop.steps.engine import Engine
 from taskgraph.protocol.departures import RULE, Counters
 
@@ -136,3 +138,36 @@ def meet_after_job(ranks: int, place: str, number: int) -> int:
             raise TaskgraphError(f"the other ranks have not come within {_LAST_S:.0f} s, {place}")
         time.sleep(0.001)
     return int(values[0])
+
+
+class AllRanks(Ranks):
+    """The ranks of a job, for collective adapters. `meet` returns the maximum of a number."""
+
+    def __init__(
+        self, communicator: Intracomm, local: Sequence[Rank], place: Path, meet: Callable[[str, int], int]
+    ) -> None:
+        self._communicator, self._meet = communicator, meet
+        self._has_hosts = len(local) < communicator.size
+        self.place, self.is_first = place, communicator.rank == local[0]
+
+    def any(self, flag: bool) -> bool:
+        """See `Ranks`."""
+        return bool(self._meet("in a collective adapter", flag))
+
+    def for_this_host(self, files: Files) -> Files:
+        """See `Ranks`. After a failure a rank may be on another host than the one whose files it has saved."""
+        from mpi4py.util import pkl5
+
+        if not self._has_hosts:
+            return files
+        takes_part = self.is_first or bool(files)
+        some = pkl5.Intracomm(self._communicator.Split(takes_part))
+        parts: list[Files] = some.allgather(files) if takes_part else []
+        some.Free()
+        found: dict[str, bytes] = {}
+        for name, content in (one for part in parts for one in part.items()):
+            if found.setdefault(name, content) != content:
+                raise UsageError(
+                    f"several hosts have written a file {name}, each into its own memory: let one rank do so"
+                )
+        return found if self.is_first else {}

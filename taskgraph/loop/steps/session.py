@@ -12,23 +12,24 @@ import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from taskgraph._native.steps import Count
+from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.console import JobPosition
 from taskgraph.errors import UsageError
-from taskgraph.ids import Epoch, TaskId
+from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.loop.resume.marks import Mark
 from taskgraph.loop.resume.provenance import Edit, Provenance
 from taskgraph.loop.resume.task_state import TaskState, from_snapshot, to_snapshot
-from taskgraph.loop.state import large_state, seeds
+from taskgraph.loop.state import directories, large_state, seeds
 from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.packed import Large, Places
 from taskgraph.loop.steps.checking import CheckedRank
 from taskgraph.loop.steps.engine import Backup, Engine, JobOver
 from taskgraph.loop.steps.failure import ProgramFailed, fail
 from taskgraph.loop.steps.job import StepsJob
-from taskgraph.loop.steps.meetings import Meetings, meet_after_job
+from taskgraph.loop.steps.meetings import AllRanks, Meetings, meet_after_job
 from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.signals import Heard, OwnHandlers
 from taskgraph.loop.steps.stride import Stride
@@ -40,8 +41,12 @@ from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.record.activity import counts_as
 from taskgraph.runtime.checkpoints.requests import Requests
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S
+from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.rank.exit import exit_without_mpi, status_of_program
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 FOR_GOOD = 3
 """After so many boundaries in a row that could not be taken, a job is not protected."""
@@ -135,7 +140,7 @@ class Session:
         job.set_task_builder(lambda task: self._engine if task == self.meetings.rank else Backup())
         job.position = self._position
         resumes = None if self._provenance is None else self._provenance.compare
-        job.hooks = {"joined": self.meetings.join, "resumes": resumes, "locate": self._locate, "watched": self.watched}
+        job.hooks = {"joined": self._join, "resumes": resumes, "locate": self._locate, "watched": self.watched}
         job.hooks["with_checkpoints"] = self._use
 
     # ---- for the loops ----
@@ -248,8 +253,11 @@ class Session:
     def _take_boundary(self, take: Callable[[], Mark], *, is_end: bool) -> Mark | None:
         began, state, saved = time.monotonic(), None, None
         try:
-            self.files.flush()
-            state = self._state_at(take())
+            try:
+                self.files.flush()
+            finally:
+                mark = take()  # other ranks may wait in a collective adapter
+            state = self._state_at(mark)
         except UsageError as error:
             self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
             if self._failures + 1 >= FOR_GOOD:
@@ -456,6 +464,10 @@ class Session:
             raise
 
     # ---- for the engine ----
+
+    def _join(self, communicator: Intracomm, local: Sequence[Rank], directory: HostDir) -> None:
+        self.meetings.join(communicator, local, RankStatusTable.open(directory.rank_status))
+        directories.ranks[0] = AllRanks(communicator, local, directory.path, self._meet_for_files)
 
     def _use(self, checkpoints: Requests) -> None:
         self._checkpoints = checkpoints

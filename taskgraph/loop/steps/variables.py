@@ -19,9 +19,11 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import code_within, live_after
 from taskgraph.loop.state import holdings
-from taskgraph.loop.state.adapter import full_name, libraries
+from taskgraph.loop.state.adapter import full_name, libraries, load_adapters
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, is_found_by_name
 from taskgraph.loop.state.by_name import named_in_texts
+from taskgraph.loop.state.covered import cover
+from taskgraph.loop.state.directories import InSharedDirectory
 from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_ours
 from taskgraph.loop.state.gaps import Gap, how_to_register
 from taskgraph.loop.state.globals import Globals
@@ -69,6 +71,8 @@ class Variables(LoopState):
         The names of variables to leave out.
     iterator
         What the loop iterates over, if its position is state.
+    owner
+        The object of a library that makes the steps, if there is one. It is state, even if nothing reads it later.
 
     Raises
     ------
@@ -79,7 +83,12 @@ class Variables(LoopState):
     """
 
     def __init__(
-        self, frame: types.FrameType, keep: Sequence[object] | None, scratch: Collection[str], iterator: object = None
+        self,
+        frame: types.FrameType,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+        iterator: object = None,
+        owner: object = None,
     ) -> None:
         self._frames = _frames_of(frame)
         self._scratch = frozenset(scratch)
@@ -88,6 +97,9 @@ class Variables(LoopState):
         self._late: dict[str, object] = {} if iterator is None or keep is not None else {_ITEMS: self._items}
         self._skips_items = False
         self._left_out = {}
+        self._is_owned = owner is not None
+        self._nameless = [] if owner is None else [Slot(f"the {type(owner).__name__}", owner)]
+        load_adapters()
         self._used = self._used_by_functions(keeps_all=keep is None)
         self._look_for_scratch()
         if keep is not None:
@@ -104,13 +116,15 @@ class Variables(LoopState):
         for frame in self._frames:
             for code in code_within(frame.f_code) if _is_module(frame) else [frame.f_code]:
                 used.add_code(code, frame.f_globals)
-        values = [one.value for one in self._of_frames()]
+        values = [one.value for one in (*self._of_frames(), *self._nameless)]
         for _ in range(2):  # objects lead to methods, and these to further variables
             shared = used.values()
             roots = [Slot(str(at), one) for at, one in enumerate([*values, *shared.values()])]
-            used.add_functions(one.slot.value for one in entries_of(roots, {}, digests=False).values())
+            reached = [one.slot.value for one in entries_of(roots, {}, digests=False).values()]
+            used.add_functions(reached)
             if used.values().keys() == shared.keys():
                 break
+        cover(reached)
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
             used.add_module(module)
         self.outside = Outside(unlocks_arrays=used.unlocks_arrays)
@@ -144,13 +158,13 @@ class Variables(LoopState):
 
     def _slots(self) -> dict[str, Slot]:
         """Return the variables of the state as they are now, by path."""
-        found = {one.path: one for one in (*self._of_frames(), *_read(self._used))}
+        found = {one.path: one for one in (*self._of_frames(), *_read(self._used), *self._nameless)}
         found = {path: found[path] for path in sorted(found, key=lambda path: (" " in path, path))}
         found = {path: one for path, one in found.items() if one.key not in self._scratch and _is_state(one)}
         if self._kept is None:
             return found
         plain = {path: one for path, one in found.items() if issubclass(type(one.value), _PLAIN)}
-        return plain | {one.path: one for one in _read(self._kept)}
+        return plain | {one.path: one for one in (*_read(self._kept), *self._nameless)}
 
     def _variables(self) -> dict[str, object]:
         hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
@@ -181,12 +195,15 @@ class Variables(LoopState):
         entries, slots = entries_of(self._slots().values(), {}, digests=False), {}
         for at, value in enumerate(keep):
             found = [one.slot for one in entries.values() if one.slot.value is value]
+            if not found and isinstance(value, np.ndarray) and not value.flags.owndata:  # as a property returns it
+                self._nameless.append(Slot(f"keep[{at}]", value))
+                continue
             if issubclass(type(value), ATOMS):  # equal numbers may be one object; of variables they are saved anyway
                 found = [one for one in found if one.holder is not None]
             elif not found:
                 raise UsageError(
                     f"keep[{at}] is a {type(value).__name__} that no variable leads to, or none that is read later: "
-                    "give it a name, or keep the object that has it. Of an array keep the whole, not a slice"
+                    "give it a name, or keep the object that has it"
                 )
             for slot in found:
                 while slot.holder is None and slot.parent:
@@ -248,7 +265,18 @@ class Variables(LoopState):
     # ---- what `LoopState` does for the variables of functions only ----
 
     def take(self, *, is_readable: bool = False) -> Packed:
-        """Return the state as it is now. An iterator that cannot be saved is left out from now on."""
+        """Return the state as it is now. If an adapter is collective, all ranks call this."""
+        shared = [(value, kind) for value, kind in self._found.values() if isinstance(kind, InSharedDirectory)]
+        try:
+            for value, kind in shared:
+                kind.write_together(value)
+            return self._take(is_readable=is_readable)
+        finally:
+            for _, kind in shared:
+                kind.written.clear()
+
+    def _take(self, *, is_readable: bool) -> Packed:
+        """Return the state. An iterator that cannot be saved is left out from now on."""
         left_out = self._left_out = dict[int, object]()
         try:
             state = super().take(is_readable=is_readable)
@@ -256,7 +284,7 @@ class Variables(LoopState):
             if self.iterator is None or not error.path.startswith(_ITEMS):
                 raise
             self.skip_iterator()
-            return self.take(is_readable=is_readable)
+            return self._take(is_readable=is_readable)
         finally:
             self._left_out = {}
         if left_out and (lost := without_place(left_out, self._places(), self._all_paths())):
@@ -284,6 +312,8 @@ class Variables(LoopState):
         """Fill the objects in place, and assign the variables. What the program does not have is left out."""
         variables = {path: one for path, one in saved.variables.items() if path not in self._scratch}
         contents = [one for one in saved.contents if not (self._skips_items and one[0].startswith(_ITEMS))]
+        if self._is_owned:  # the frame has called the library since, so what it no longer needed is needed now
+            saved = saved._replace(deleted=[])
         super().apply(saved._replace(variables=variables, contents=contents))
         modules = [frame for frame in self._frames if _is_module(frame)]
         slots = [

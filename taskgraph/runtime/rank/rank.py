@@ -23,7 +23,6 @@ from taskgraph.backends.mpi import open_communicator, open_transport
 from taskgraph.backends.mpi_files import remove_own_segments
 from taskgraph.backends.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.backends.processes import Process, alive
-from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.backends.record_place import RecordPlace
 from taskgraph.backends.transport import Handlers, Transport
 from taskgraph.ids import Host
@@ -221,7 +220,7 @@ def _run(
         definition = replace(definition, handed_over=handed_over)
         ledger, crowding = open_ledger(communicator, site, decision)
         if definition.joined is not None:
-            definition.joined(communicator, site.local, RankStatusTable.open(directory.rank_status))
+            definition.joined(communicator, site.local, directory)
         decision = begin(communicator, config, site, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)

@@ -15,7 +15,6 @@ from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
 from taskgraph.backends.checkpoint_values import Summary
-from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
@@ -70,7 +69,7 @@ class JobDefinition:
         Says where the job is at a boundary, for messages.
     joined
         Called on each rank before the first epoch, with the communicator of all ranks, the ranks of this host, and the
-        table of their statuses.
+        `HostDir` of this host.
     with_checkpoints
         Called on each rank before the first epoch, with its `Requests`, if the job has checkpoints.
     watched
@@ -86,7 +85,7 @@ class JobDefinition:
     compare: Callable[[Intracomm], None] | None = None
     resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
     locate: Locate = epoch_at
-    joined: Callable[[Intracomm, Sequence[Rank], RankStatusTable], None] | None = None
+    joined: Callable[[Intracomm, Sequence[Rank], Any], None] | None = None
     with_checkpoints: Callable[[Any], None] | None = None
     watched: Watched | None = None
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)

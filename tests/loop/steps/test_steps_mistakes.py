@@ -72,7 +72,7 @@ OF_PROGRAM = {
     ),
     "within tg.run": ("tg.run(lambda comm: exec('for _ in tg.steps(3): pass'))", ["within tg.run"]),
     "enumerate": ("for i, step in enumerate(tg.steps(3)):\n    pass", ["tg.steps(enumerate(loader))"]),
-    "a slice": ("u = np.ones(3)\nfor step in tg.steps(3, keep=[u[1:]]):\n    u += 1", ["keep[0] is a ndarray"]),
+    "a copy": ("u = np.ones(3)\nfor step in tg.steps(3, keep=[u.copy()]):\n    u += 1", ["keep[0] is a ndarray"]),
     "no such variable": ("for step in tg.steps(3, scratch=['pdi']):\n    pass", ["no variable of this name"]),
     "two names": ("tg.resuming()\nfor step in tg.steps(3, name='b'):\n    pass", ["the same name= and checkpoint="]),
     "torchrun": (

@@ -1,0 +1,38 @@
+"""Leave out the objects of a library that hang on one whose adapter saves them all, such as the fields of a solver."""
+
+from __future__ import annotations
+
+import collections
+import gc
+import types
+from collections.abc import Collection, Iterable
+
+from taskgraph.loop.state.adapter import adapter_of, mark_as_scratch
+from taskgraph.loop.state.attributes import ATOMS
+
+MOST_OBJECTS = 1_000_000
+_CONTAINERS = dict, list, tuple, set, frozenset, collections.deque, types.MethodType
+
+
+def cover(values: Iterable[object]) -> None:
+    """Declare as scratch what the adapters of some objects cover."""
+    for value in values:
+        if packages := adapter_of(type(value)).covers:
+            for one in _within(value, packages):
+                mark_as_scratch(one)
+
+
+def _within(root: object, packages: Collection[str]) -> list[object]:
+    """Return the objects of some packages that one leads to, through containers and through each other."""
+    todo, seen, found = gc.get_referents(root), {id(root)}, []
+    while todo and len(seen) < MOST_OBJECTS:
+        value = todo.pop()
+        if id(value) in seen or issubclass(type(value), ATOMS):
+            continue
+        seen.add(id(value))
+        is_covered = any(str(base.__module__).partition(".")[0] in packages for base in type(value).__mro__)
+        if is_covered and not adapter_of(type(value)).covers:
+            found.append(value)
+        if is_covered or issubclass(type(value), _CONTAINERS):
+            todo += gc.get_referents(value)
+    return found
