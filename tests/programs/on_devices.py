@@ -24,7 +24,7 @@ def main(where="", when=""):
         gpu.fail()
     torch.manual_seed(int(os.environ["RANK"]))
     weights = torch.zeros(2000, device=gpu.OWN)
-    for step in tg.steps(12, max_lost_s=0.01):
+    for step in tg.steps(12, max_lost_s=0.1):
         if step == 5 and is_here() and not Path("broken").exists():
             Path("broken").touch()
             gpu.fail()

@@ -318,6 +318,6 @@ class Launch:
             options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
             line = srun_line(slurm.find_srun(self.environ), plan.ranks_of, self._threads, options, program)
             return Command(line, False, where.is_crowded)
-        ulfm = not (uses_steps or self.without_ulfm)
+        ulfm = not (uses_steps or (self.torch and not self.ulfm) or self.without_ulfm)  # no process group survives
         line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
         return Command(line, keeps_children(where, options, environ), where.is_crowded)
