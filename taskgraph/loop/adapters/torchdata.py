@@ -4,12 +4,34 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt, adapter_of
+from taskgraph.loop.state.adapter import Adapter, adapt_for_steps, adapter_of
+from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
+from taskgraph.loop.state.kind import Kind, Parts
+
+_WITHOUT_ITERATOR = {"_iterator": None, "_initial_iter_for_state_dict": False}
+
+
+class _Loader(Kind):
+    """A `StatefulDataLoader`. Its last iterator is no state, unless that has persistent workers, and is refused."""
+
+    levels = 1
+
+    def parts(self, value: Any) -> Parts:
+        return named(self.content(value))
+
+    def content(self, value: Any) -> Any:
+        return attributes_of(value) | ({} if value.persistent_workers else _WITHOUT_ITERATOR)
+
+    def fill(self, value: Any, content: Any) -> None:
+        now = attributes_of(value)
+        set_attributes(value, now, content | {name: now[name] for name in _WITHOUT_ITERATOR})
 
 
 def _lacks_position(loader: Any) -> str | None:
+    if loader.num_workers and not hasattr(loader.dataset, "state_dict"):
+        return "a StatefulDataLoader does not save the random numbers of its workers. A plain DataLoader can skip them"
     of_dataset = adapter_of(type(loader.dataset)).lacks_position
     return None if of_dataset is None else of_dataset(loader.dataset)
 
 
-adapt("torchdata.stateful_dataloader.StatefulDataLoader", Adapter(lacks_position=_lacks_position))
+adapt_for_steps("torchdata.stateful_dataloader.StatefulDataLoader", Adapter(_Loader(), lacks_position=_lacks_position))

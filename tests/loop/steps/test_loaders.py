@@ -247,3 +247,20 @@ STREAM = """
 def test_a_shuffled_stream_loses_no_example(tmp_path, items):
     done = survives(tmp_path, DATA + STREAM.replace("ITEMS", items), "step 20")
     assert "draws 20 items again, because the state_dict of a shuffled stream lacks its buffer" in done.stderr
+
+
+@pytest.mark.soak
+@needs("torchdata")
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_loader_of_torchdata_goes_on_with_the_same_augmentations(tmp_path, workers):
+    loop = f"""
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    loader = StatefulDataLoader(Noisy(), batch_size=4, shuffle=True, num_workers={workers})
+    for epoch in tg.steps(3):
+        for batch in tg.steps(loader):
+            train(batch, 16)
+    say(comm.gather(seen))
+    """
+    done = survives(tmp_path, DATA + loop, "step 1, step 5", env={"TMPDIR": str(tmp_path)})
+    assert ("again, because" in done.stderr) == bool(workers)
