@@ -11,19 +11,25 @@ from taskgraph.loop.state.origin import imported
 
 
 class _ActiveRun:
+    def __init__(self) -> None:
+        self._left: Any = None
+
     def current(self) -> str | None:
         run = imported("mlflow").active_run()
         return None if run is None else str(run.info.run_id)
 
     def leave(self) -> None:
         if (run := self.current()) is not None:
+            self._left = imported("mlflow").active_run()
             imported("mlflow").end_run("KILLED")
             imported("mlflow").delete_run(run)
 
     def resume(self, run: str) -> None:
         mlflow = imported("mlflow")
         if self.current() != run:
-            mlflow.start_run(run_id=run)
+            active = mlflow.start_run(run_id=run)
+            if self._left is not None:  # the program may have it in a variable
+                vars(self._left).update(vars(active))
         _leave_out_repeats(mlflow.tracking._get_store(), run)
 
 
@@ -49,5 +55,6 @@ def _leave_out_repeats(store: Any, run: str) -> None:
     store.log_metric, store.log_batch = log_new_metric, log_new_batch
 
 
+adapt_for_steps("mlflow.tracking.fluent.ActiveRun", HANDLE)
 adapt_for_steps("mlflow.tracking.client.MlflowClient", HANDLE)
 libraries.trackers["mlflow"] = _ActiveRun()
