@@ -61,7 +61,7 @@ static struct {
 } descriptors[DESCRIPTORS];
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static __thread int thread_phase, is_inside, program_errno;
+static __thread int thread_phase, is_inside, program_errno, cancel_state;
 static int64_t process, spent, spent_in, copies;
 static pid_t pid;
 static bool is_child;
@@ -74,16 +74,19 @@ static int64_t now_ns(void) {
 
 static bool is_on(void) { return settings && settings->phase != OFF && !is_inside && thread_phase != PAUSED; }
 
-/* Between enter and leave the functions of libc do what they always do. A child of vfork has our memory, and stays out. */
+/* Between enter and leave the functions of libc do what they always do. A child of vfork has our memory, and stays out.
+ */
 static bool enter(void) {
     if (!is_on() || getpid() != pid) return false;
     is_inside = true, program_errno = errno;
+    pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state); /* a cancelled thread would keep the lock */
     pthread_mutex_lock(&lock);
     return true;
 }
 
 static void leave(void) {
     pthread_mutex_unlock(&lock);
+    pthread_setcancelstate(cancel_state, NULL);
     is_inside = false, errno = program_errno;
 }
 
@@ -145,7 +148,8 @@ static bool place_of(int directory, const char *name, char *path) {
 static bool is_ordinary(const struct stat *status) {
     struct stat standard;
     for (int fd = 1; fd <= 2 && !is_child; fd++)
-        if (!fstat(fd, &standard) && standard.st_ino == status->st_ino && standard.st_dev == status->st_dev) return false;
+        if (!fstat(fd, &standard) && standard.st_ino == status->st_ino && standard.st_dev == status->st_dev)
+            return false;
     return S_ISREG(status->st_mode);
 }
 
@@ -196,7 +200,8 @@ static void append(const char *line, ssize_t length) {
     int fd = is_note ? open(settings->directory, O_WRONLY | O_APPEND | O_CLOEXEC) : open_in_journal(name, O_APPEND);
     if (fd >= 0 && is_note && lseek(fd, 0, SEEK_END) > MOST_NOTES) settings->phase = OFF;
     if (fd >= 0 && !fstatfs(fd, &system) && system.f_type == NFS) /* there O_APPEND alone is not atomic */
-        while (fcntl(fd, F_SETLKW, &(struct flock){.l_type = F_WRLCK}) && errno == EINTR) {}
+        while (fcntl(fd, F_SETLKW, &(struct flock){.l_type = F_WRLCK}) && errno == EINTR) {
+        }
     bool is_written = fd >= 0 && write(fd, line, length) == length;
     if ((fd >= 0 && close(fd)) || !is_written) {
         settings->failures++;
@@ -274,7 +279,8 @@ static void keep_bytes(int fd, const char *path, off_t offset, off_t end) {
     if (!fstat(from, &status) && status.st_size < end) end = status.st_size; /* whoever cut it has kept the rest */
     off_t at = lseek(to, 0, SEEK_END);
     bool is_kept = afford(end - offset) && copy(from, offset, to, at, end - offset);
-    if (!is_kept && ftruncate(to, at)) {} /* give back the room that the program needs */
+    if (!is_kept && ftruncate(to, at)) {
+    } /* give back the room that the program needs */
     is_kept &= !close(to);
     if (!is_readable) close(from);
     if (end > offset) record("bytes", path, &(struct stat){.st_size = end - offset}, is_kept ? name : "", offset, at);
@@ -285,7 +291,8 @@ static void keep_range(File *file, int fd, const char *path, off_t offset, size_
     char found[PATH_MAX];
     if (!keeps() || offset >= file->size || !length) return;
     off_t end = length < (size_t)(file->size - offset) ? offset + (off_t)length : file->size;
-    if (!file->kept) file->kept = mmap(NULL, bitmap_size(file), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (!file->kept)
+        file->kept = mmap(NULL, bitmap_size(file), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (file->kept == MAP_FAILED) file->kept = NULL;
     for (off_t block = offset / BLOCK, first; block * BLOCK < end; block++) {
         for (first = block; block * BLOCK < end && !(file->kept && file->kept[block / 8] >> block % 8 & 1); block++)
@@ -296,7 +303,9 @@ static void keep_range(File *file, int fd, const char *path, off_t offset, size_
     }
 }
 
-static void name_copy(char *name) { sprintf(name, "%ld.%lx.%ld", (long)settings->segment, (long)process, (long)++copies); }
+static void name_copy(char *name) {
+    sprintf(name, "%ld.%lx.%ld", (long)settings->segment, (long)process, (long)++copies);
+}
 
 static bool link_in_journal(const char *path, const char *name) {
     if (!link(path, in_journal(name))) return true;

@@ -10,7 +10,7 @@
 
 #define INTERNAL __attribute__((visibility("hidden")))
 #define DESCRIPTORS (1 << 16) /* higher ones are seen only when they are opened */
-#define AT_POSITION ((off_t)-1)
+#define AT_POSITION ((off_t) - 1)
 #define TO_THE_END ((size_t)LONG_MAX / 2)
 
 /* An announced change of a name. Its records are withdrawn if the call fails. */

@@ -9,7 +9,8 @@
 
 enum { FILEBUF_WORDS = 24 };
 
-/* The stream on each descriptor. A std::filebuf opens one too, and has a buffer of its own that fflush does not know. */
+/* The stream on each descriptor. A std::filebuf opens one too, and has a buffer of its own that fflush does not know.
+ */
 static struct {
     FILE *stream;
     void **filebuf, *vtable;
@@ -48,9 +49,12 @@ static void may_write_from_here(FILE *stream) {
     int result = call; \
     return may_write_from_here(stream), result;
 
-#define FOPEN(name) FILE *name(const char *path, const char *mode) { OPENING(NEXT(name)(path, mode)) }
-#define FREOPEN(name) FILE *name(const char *path, const char *mode, FILE *old) { OPENING(NEXT(name)(path, mode, old)) }
-#define FSEEK(name) int name(FILE *stream, off_t offset, int whence) { SEEKING(NEXT(name)(stream, offset, whence)) }
+#define FOPEN(name) \
+    FILE *name(const char *path, const char *mode) { OPENING(NEXT(name)(path, mode)) }
+#define FREOPEN(name) \
+    FILE *name(const char *path, const char *mode, FILE *old) { OPENING(NEXT(name)(path, mode, old)) }
+#define FSEEK(name) \
+    int name(FILE *stream, off_t offset, int whence) { SEEKING(NEXT(name)(stream, offset, whence)) }
 BOTH(FOPEN, fopen)
 BOTH(FREOPEN, freopen)
 BOTH(FSEEK, fseeko)
@@ -84,7 +88,8 @@ static void *as_seen_by(void *caller, const char *name) {
     Dl_info info;
     void *found = dlsym(RTLD_NEXT, name);
     for (int attempt = 0; !found && attempt < 2; attempt++) {
-        void *handle = dlopen(!attempt && dladdr(caller, &info) ? info.dli_fname : "libstdc++.so.6", RTLD_LAZY | RTLD_NOLOAD);
+        void *handle =
+            dlopen(!attempt && dladdr(caller, &info) ? info.dli_fname : "libstdc++.so.6", RTLD_LAZY | RTLD_NOLOAD);
         if (handle) found = dlsym(handle, name), dlclose(handle);
     }
     return found;
