@@ -51,7 +51,7 @@ def main(steps=100):
     for block in model.transformer.h:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5)
 
     losses = []
     for _ in tg.steps(int(steps)):
