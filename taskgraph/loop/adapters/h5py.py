@@ -23,9 +23,11 @@ def _is_open_file(cls: type) -> bool:
 
 
 def _writable() -> list[Any]:
-    """Return the ids of the files that are open for writing."""
-    h5f = imported("h5py.h5f")
-    return [one for one in h5f.get_obj_ids(types=h5f.OBJ_FILE) if one.get_intent() & h5f.ACC_RDWR]
+    """Return the ids of the files that are open for writing. The program may hold only a part of one."""
+    h5f, h5i = imported("h5py.h5f"), imported("h5py.h5i")
+    parts = h5f.get_obj_ids(types=h5f.OBJ_DATASET | h5f.OBJ_GROUP)
+    files = {one.id: one for one in (*h5f.get_obj_ids(types=h5f.OBJ_FILE), *map(h5i.get_file_id, parts))}
+    return [one for one in files.values() if one.get_intent() & h5f.ACC_RDWR]
 
 
 class _File:

@@ -68,11 +68,13 @@ def test_hdf5_and_netcdf(tmp_path):
         import h5py, netCDF4
         file, newest = h5py.File("a.h5", "w"), h5py.File("b.h5", "w", libver="latest")
         rows, notes = file.create_dataset("group/rows", (0, 3), float, maxshape=(None, 3)), file["group"].attrs
+        alone = h5py.File("c.h5", "w").create_dataset("sums", (3,), int)
         sets = [netCDF4.Dataset(form, "w", format=form) for form in ("NETCDF4", "NETCDF3_CLASSIC")]
         times = [one.createVariable("t", "f8", one.createDimension("t")) for one in sets]"""
     step = """
             rows.resize(len(rows) + 1, 0)
             rows[-1], notes["count"] = step, notes.get("count", 0) + 1
+            alone[:] += step
             newest[f"frame{step}"] = np.full(100_000, step)
             for one, variable in zip(sets, times):
                 variable[len(variable)] = step
@@ -80,6 +82,7 @@ def test_hdf5_and_netcdf(tmp_path):
             if step % 2:
                 file.flush(), newest.flush(), sets[0].sync(), sets[1].sync()"""
     after = """
+        say(alone[:])
         for one in (file, newest, *sets):
             one.close()
         with h5py.File("a.h5") as file, h5py.File("b.h5") as newest:
