@@ -47,6 +47,7 @@ TRAINS = """
 """
 
 
+@pytest.mark.soak
 def test_a_model_whose_steps_need_95_percent_of_the_device_ends_with_the_same_bits(tmp_path, env):
     done = survives(tmp_path, TRAINS, "step 3", flags=["--torch"], env=env, checkpoint="saved")
     saved = tg.load_checkpoint(tmp_path / "protected" / "saved")[0]

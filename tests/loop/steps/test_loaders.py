@@ -143,7 +143,7 @@ LOOPS = {
 }
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_resume_skips_the_batches_before_it(tmp_path, loop):
     done = survives(
