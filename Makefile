@@ -8,7 +8,11 @@
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint and zarr
 #     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
-#     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
+#     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
+#     trainers-test    tg.protect with transformers, Lightning and Keras
+#     science-test     OpenMM, ASE, emcee, Devito, FiPy and REBOUND
+#     conda-test       on MPICH with PETSc, mpi4py-fft, parallel h5py, Dedalus and DOLFINx from conda-forge; needs micromamba
+#     lammps-test      LAMMPS from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
@@ -36,7 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # The same code without symbols for a debugger compiles faster. CFLAGS would replace the flags of Python, and this adds to them.
 export CPPFLAGS ?= -g0
 
-NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd)
+NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/journal/*)
 RECIPE := pyproject.toml setup.py $(wildcard buildsystem/*)
 
 # PyTorch for the CPU alone (2.13.0+cpu) matches this too, and pip prefers it where it finds it.
@@ -77,7 +81,7 @@ torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
 
 # A further part is a target that installs its packages and runs its tests, and a name in this list.
-LIBRARY_TESTS := adapters-test training-test conda-test
+LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test lammps-test
 .PHONY: $(LIBRARY_TESTS)
 
 libraries-test: $(LIBRARY_TESTS)
@@ -90,8 +94,24 @@ training-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers
 	$(PYTEST) -m '' tests/loop/steps/test_steps_libraries.py tests/loop/steps/test_loaders.py tests/devices
 
+outputs-test: build
+	pip install --quiet netCDF4 tensorboard mlflow-skinny sqlalchemy alembic
+	$(PYTEST) -m '' tests/loop/steps/test_outputs_of_libraries.py
+
+trainers-test: build $(VENV)/.torch
+	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*'
+	python -m pytest tests/libraries -k 'trainer or keras'
+
+science-test: build
+	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*'
+	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
+
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda
+	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/loop/steps tests/libraries' \
+	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*' dedalus=3.0 fenics-dolfinx=0.10
+
+lammps-test: build
+	buildsystem/test-with-conda.sh $(VENV)/lammps tests/libraries python=3.11 openmpi 'lammps=2025.07.*=cpu*openmpi*'
 
 gpu-test: build $(VENV)/.torch
 	@python tests/devices/find_gpus.py

@@ -1,6 +1,8 @@
 """What `tg.steps` costs, and how long a program needs to be back after a kill. 2 ranks, side by side in one run.
 
-python benchmarks/steps.py [loop] [ddp] [epochs] [restart] [watching]
+python benchmarks/steps.py [loop] [ddp] [epochs] [restart] [watching] [trainer] [lightning]
+
+The last two need transformers, accelerate and lightning, and download distilgpt2.
 """
 
 import os
@@ -15,6 +17,7 @@ from pathlib import Path
 from launch import report
 
 LOOP_S, EPOCH_S, ROUNDS = 20, 20, 3
+OWN_EVERY = 500  # steps between the checkpoints of a trainer. The kill comes halfway to its first one
 PYTHON = [sys.executable]
 TASKGRAPH = [*PYTHON, "-m", "taskgraph", "run", "-n", "2"]
 TORCHRUN = [*PYTHON, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--local-addr", "127.0.0.1"]
@@ -111,6 +114,80 @@ def ddp_program(way, batches, kill):
     dist.destroy_process_group()
 
 
+def language_model(way):
+    """Return distilgpt2, of which only the last block learns, rows of 16 tokens, and a callback for each step."""
+    import torch
+    import torch.distributed as dist
+    from transformers import AutoModelForCausalLM
+
+    if way == "plain":
+        store, rank, size = next(dist.rendezvous("env://"))
+        store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
+    torch.manual_seed(0)
+    model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2").train().requires_grad_(False)
+    model.transformer.h[-1].requires_grad_(True)
+
+    def note(step):
+        if dist.get_rank() == 1 and step in (10, OWN_EVERY // 2) and not os.path.exists("killed"):
+            print("tenth" if step == 10 else "last", time.time(), flush=True)
+        if dist.get_rank() == 1 and step == OWN_EVERY // 2:
+            die_once("killed")
+
+    return model, list(torch.randint(50_000, (2 * OWN_EVERY, 16))), note
+
+
+def protect(way, trainer):
+    if way != "plain":
+        import taskgraph as tg
+
+        tg.protect(trainer)
+    return trainer
+
+
+def trainer_program(way):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Note(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            note(state.global_step)
+
+    model, rows, note = language_model(way)
+    args = TrainingArguments(
+        "out",
+        per_device_train_batch_size=1,
+        max_steps=OWN_EVERY // 2,
+        save_strategy="no",
+        use_cpu=True,
+        ddp_backend="gloo",
+        disable_tqdm=True,
+        report_to="none",
+    )
+    data = [{"input_ids": row, "labels": row} for row in rows]
+    protect(way, Trainer(model, args, train_dataset=data, callbacks=[Note()])).train()
+
+
+def lightning_program(way):
+    import lightning
+    import torch
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(batch, labels=batch).loss
+
+        def on_train_batch_end(self, *_):
+            note(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.model.transformer.h[-1].parameters(), 5e-5)
+
+    module = Module()
+    module.model, rows, note = language_model(way)
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_steps=OWN_EVERY // 2, **quiet)
+    protect(way, trainer).fit(module, torch.utils.data.DataLoader(rows))
+
+
 # ---- the measurements ----
 
 
@@ -198,11 +275,31 @@ def restart():
     )
 
 
+def of_trainer(name):
+    ours, theirs = run([*TASKGRAPH, "--torch"], name, "steps"), run([*TORCHRUN, "--max-restarts", "1"], name, "plain")
+
+    def compare(title, aim, measure):
+        return side_by_side(f"{name}, {title}", aim, lambda: measure(ours), lambda: measure(theirs), rounds=1)
+
+    return {
+        "step": compare("a step", 1.03, lambda times: (times["last"] - times["tenth"]) / (OWN_EVERY // 2 - 10)),
+        "kill": compare("from a kill to the same step", 1.0, lambda times: times["back"] - times["killed"]),
+    }
+
+
+def trainer():
+    return of_trainer("trainer")
+
+
+def lightning():
+    return of_trainer("lightning")
+
+
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--program"]:
-        {"loop": loop_program, "restart": restart_program, "ddp": ddp_program}[sys.argv[2]](*sys.argv[3:])
+        globals()[f"{sys.argv[2]}_program"](*sys.argv[3:])
     else:
-        parts = {part.__name__: part for part in (loop, ddp, epochs, restart, watching)}
+        parts = {part.__name__: part for part in (loop, ddp, epochs, restart, watching, trainer, lightning)}
         if unknown := set(sys.argv[1:]) - parts.keys():
             sys.exit(f"there is no part {min(unknown)}: choose among {', '.join(parts)}")
         report({name: part() for name, part in parts.items() if name in (sys.argv[1:] or parts)})

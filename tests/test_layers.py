@@ -188,7 +188,8 @@ ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*")}
 
 def test_only_its_adapter_names_a_library():
     names = re.compile(
-        rf"\b({'|'.join(ADAPTERS - {'mpi4py', *sys.stdlib_module_names})}|pytorch|pyplot|param_groups)\b", re.IGNORECASE
+        rf"\b({'|'.join(ADAPTERS - {'mpi4py', 'rebound', *sys.stdlib_module_names})}|pytorch|pyplot|param_groups)\b",
+        re.IGNORECASE,
     )
     others = [path for path in (PACKAGE / "loop").rglob("*.py") if "adapters" not in path.parts]
     others = [path for path in others if path.name not in ("api.py", "job.py")]  # they tell users of libraries
@@ -199,8 +200,11 @@ def test_no_module_imports_an_adapter():
     def adapter(module: str) -> str:
         return module.partition(".adapters.")[2].partition(".")[0]
 
+    def shared(module: str) -> tuple[str, ...]:
+        return ("_hooks", "_replay") if adapter(module) else ()
+
     pairs = [(module, one) for module, others in imports().items() for one in others]
-    assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module))]
+    assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module), *shared(module))]
 
 
 def test_each_library_on_the_page_has_an_adapter():

@@ -40,6 +40,19 @@ def fit(comm):
         w += comm.allreduce(step)
     return w
 """
+TRAINER = """
+class Trainer:
+    done = 0
+def protect(trainer, steps):
+    def train():
+        with steps(3) as marker:
+            trainer.done += len(list(marker))
+    trainer.train = train
+tg.register(Trainer, protect=protect)
+trainer = Trainer()
+BLOCK
+assert trainer.done == 3
+"""
 SOLVER = """
 import random, threading, types
 class Solver:
@@ -165,19 +178,8 @@ BLOCK
 assert (step, total.tolist()) == (999, [1, 1])
 """,
     "api.md: tg.register(Solver, save=Solver.get_state, restore=Solver.set_state)": SOLVER,
-    "api.md: tg.protect(trainer)": """
-class Trainer:
-    done = 0
-def protect(trainer, steps):
-    def train():
-        with steps(3) as marker:
-            trainer.done += len(list(marker))
-    trainer.train = train
-tg.register(Trainer, protect=protect)
-trainer = Trainer()
-BLOCK
-assert trainer.done == 3
-""",
+    "api.md: tg.protect(trainer)": TRAINER,
+    "libraries.md: tg.protect(trainer)": TRAINER,
     "api.md: def protect(solver, steps):": """
 class Solver:
     done = 0

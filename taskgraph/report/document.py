@@ -19,6 +19,7 @@ from taskgraph.report.hosts import Tasks, hosts_of
 from taskgraph.report.rank_plot import rank_plot, ranks_per_column, shares
 from taskgraph.report.speed_plot import speed_plot
 from taskgraph.report.timeline import TimelinePlot
+from taskgraph.spelling import size
 
 _CHIPS = 16
 """A host shows so many tasks one by one, or so many ranges of them."""
@@ -57,7 +58,8 @@ def _template() -> jinja2.Template:
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, finalize=_visible, trim_blocks=True, lstrip_blocks=True
     )
-    environment.globals.update(words=words, colors=colors, bounds=bounds, shares=shares, chips=_chips, date=_date)
+    environment.globals.update(words=words, colors=colors, bounds=bounds, shares=shares)
+    environment.globals.update(chips=_chips, date=_date, size=size)
     return environment.from_string(resources.files(__package__).joinpath("page.html").read_text(encoding="utf-8"))
 
 

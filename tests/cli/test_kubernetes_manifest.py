@@ -132,7 +132,7 @@ def test_a_job_in_a_queue_waits_for_kueue_and_should_have_checkpoints():
         ("", "no driver"),
         ("--memory 8 fit.py", "'8' is not an amount of memory: write it with a unit"),
         ("--cpus many fit.py", "'many' is not a number of CPUs"),
-        ("--grace 1 fit.py", "'1' is not a time from 10 s"),
+        ("--grace 1 fit.py", "'1' is not a time of at least 10 s"),
         ("--patience soon fit.py", "'soon' is not a time"),
         ("--volume My_Claim fit.py", "'My_Claim' is not the name of an object"),
         ("--env HOME fit.py", "write NAME=VALUE"),

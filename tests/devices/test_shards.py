@@ -74,6 +74,13 @@ def test_a_sharded_model_resumes_with_the_same_bits_and_is_read_as_a_whole(tmp_p
         assert {name: one.tolist() for name, one in exported.items()} == weights
 
 
+@pytest.mark.soak
+def test_a_sharded_model_may_be_used_before_the_loop(tmp_path):
+    source = SHARDS.replace("SHAPE", "(1, 2)").replace("SPLITS_LAYERS", "False")
+    source = source.replace("    optimizer = ", "    model.unshard(), model.reshard()\n    optimizer = ")
+    survives(tmp_path, source, "step 4", ranks=2, flags=["--torch"])
+
+
 @settings(derandomize=True)
 @given(st.lists(st.integers(0, 20), unique=True))
 def test_ranges_have_the_numbers_that_they_were_made_of(numbers):

@@ -21,7 +21,7 @@ from taskgraph.spelling import size
 from tests.scripts import run, survives, write
 
 # Without these two lines a boundary is put off until its memory is there, and no test knows where a job goes on.
-AT_ONCE = "from taskgraph.loop import large_state\nlarge_state.LONG_STEP_S = 0\n"
+AT_ONCE = "from taskgraph.loop.state import large_state\nlarge_state.LONG_STEP_S = 0\n"
 STATE = "u, v = np.arange(1.5e6) + comm.rank, np.ones((1000, 1500), order='F')\n"
 STEP = "u = u * 0.5 + comm.allreduce(u[step]); v += u[1]"
 
@@ -206,6 +206,7 @@ def test_boundaries_are_still_announced_a_step_ahead_when_a_task_has_waited_for_
 def test_a_task_that_waits_in_recv_gets_a_long_array_without_a_copy(tmp_path):
     source = """
         import tracemalloc
+        pacing.WORK_PER_COST = 100
         def main(comm):
             u, extra = np.full(1 << 17, float(comm.rank)), []
             for step in comm.steps(100):  # the first calls after a boundary are slow ones

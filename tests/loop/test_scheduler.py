@@ -21,6 +21,7 @@ class Messenger:
     """The `TaskMessenger` of the second of two ranks. Each wait is long, and ends with the next message to it."""
 
     first_tasks = (0, 1)
+    hosts = (0, 0)
     full = frozenset()
     sent = received = copying_s = 0
     is_direct = False

@@ -134,8 +134,10 @@ def test_stacks_have_only_the_threads_of_the_program_and_the_odd_one_first():
         return "Thread 0x1 (most recent call first):\n" + "".join(f'  File "{one}", line 1 in f\n' for one in files)
 
     def stack(*task):
-        dump = "\n".join([thread("std", "ours", "std"), thread(*task, "ours", "std"), thread("ours", "main.py")])
-        return shorten(dump, "ours".__eq__, "std".__eq__)
+        dump = "\n".join(
+            [thread("std", "ours", "std"), thread(*task, "ours", "std"), thread("ours/run/api.py", "main.py")]
+        )
+        return shorten(dump, lambda file: file.startswith("ours"), "std".__eq__)
 
     waiting = stack("ours", "fit.py")
     assert describe({0: waiting, 1: waiting, 2: stack("std", "read.py")}).splitlines() == [

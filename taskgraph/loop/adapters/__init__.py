@@ -1,6 +1,10 @@
-"""All that taskgraph knows of other libraries. Each file is named after one, and is loaded when that is imported."""
+"""All that taskgraph knows of other libraries. Each file is named after one, and is loaded when that is imported.
 
-from taskgraph.loop.state.adapter import load_with, offer_package
+Those that begin with an underscore are shared by several.
+"""
+
+from taskgraph.loop.state.adapter import load_with, offer, offer_package
 
 offer_package(__name__, __path__)
+offer("pytorch_lightning", f"{__name__}.lightning")
 load_with("torch")  # the workers of a loader may start before the first loop

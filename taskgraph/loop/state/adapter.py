@@ -322,6 +322,14 @@ at_first_loop: list[Callable[[], object]] = []
 """What `begin_steps` calls."""
 
 
+def when_steps_begin(call: Callable[[], object]) -> None:
+    """Add one of these, or make the call now if the first loop has begun."""
+    if _is_for_steps:
+        call()
+    else:
+        at_first_loop.append(call)
+
+
 def give(cls: type | str, adapter: Adapter) -> None:
     """Add an adapter that `taskgraph.register` has made."""
     (_of_packages if _loading else _of_program)[cls] = adapter

@@ -45,6 +45,7 @@ class Marker(Protocol):
     It is an iterator over the numbers of the steps, and a context around the call. The first `next` restores the
     state, and returns the step to begin with; the iterator is empty if the call had ended. Each further `next` belongs
     between two steps, on all ranks, and may take a snapshot. The end of the context ends the last step.
+    ``steps(n, callbacks=callbacks)`` adds state that no variable leads to, under any names.
 
     Examples
     --------
@@ -74,7 +75,7 @@ def register(
     read: Callable[[T, Path], object] | None = None,
     collective: bool = False,
     covers: str | Iterable[str] = (),
-    protect: Callable[[T, Callable[[int | None], Marker]], object] | None = None,
+    protect: Callable[[T, Callable[..., Marker]], object] | None = None,
 ) -> None:
     """Say how the objects of a class, and of its subclasses, are saved and restored.
 
@@ -343,7 +344,8 @@ class _Reduce:
         if self.save is not None and is_state:
             raise CannotCopy(
                 f"the loop has made this {type(value).__name__}, so restore= has no object to restore: give "
-                f"tg.register({self.name}, ...) also make=, which returns a new one from a state"
+                f"tg.register({self.name}, ...) also make=, which returns a new one from a state. If save= has "
+                "returned this object, let it return arrays or bytes instead"
             )
         return None
 

@@ -9,7 +9,9 @@ import operator
 import sys
 import threading
 import types
+import weakref
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
 
 from taskgraph._native.aligned import align_arrays
@@ -203,8 +205,8 @@ def _source(what: Sequence[Any]) -> Iterable[Any] | None:
 class _Marker:
     """The `Marker` of one call of a library."""
 
-    def __init__(self, loop: Loop, items: Items) -> None:
-        self._steps, self._items = cast("Generator[int, None, None]", loop.run()), items
+    def __init__(self, steps: Generator[int, None, None], items: Items) -> None:
+        self._steps, self._items = steps, items
 
     def __enter__(self) -> Self:
         return self
@@ -249,20 +251,27 @@ def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterabl
     if (protector := protector_of(cls)) is None:
         raise UsageError(_UNKNOWN.format(name=full_name(cls)))
 
-    def marker(count: int | None = None) -> Marker:
+    def marker(count: int | None = None, /, **state: object) -> Marker:
         frame = sys._getframe(1)
         while not is_of_program(frame.f_globals.get("__name__")) and frame.f_back is not None:
             frame = frame.f_back
-        session, items = _process.session_for(frame, options), items_of(_source([count]))
-        return _Marker(Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, obj), items)
+        name, items = f"the {cls.__name__}", items_of(_source([count]))
+        owners = {name: obj} | {f"{name}'s {key}": one for key, one in state.items()}
+
+        def run() -> Generator[int, None, None]:  # the library may open files before its first step
+            session = _process.session_for(frame, options)
+            yield from Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, owners).run()
+
+        return _Marker(run(), items)
 
     if id(obj) not in _protected:
-        _protected[id(obj)] = obj
         protector(obj, marker)
+        with suppress(TypeError):
+            _protected[id(obj)] = obj
     return obj
 
 
-_protected: dict[int, object] = {}
+_protected = weakref.WeakValueDictionary[int, object]()
 _UNKNOWN = """\
 tg.protect does not know how an object of class {name} makes its steps. Write a loop over tg.steps that makes one at a \
 time, or teach it:

@@ -52,8 +52,8 @@ class Loop:
         The frame that contains the loop, and which of its loops this is.
     keep, scratch
         As in `taskgraph.steps`.
-    owner
-        The object of a library that makes the steps, while the frame waits for it. None: the frame has a ``for``.
+    owners
+        The object of a library that makes the steps while the frame waits for it, and its further state, by path.
 
     Attributes
     ----------
@@ -69,10 +69,10 @@ class Loop:
         items: Items,
         keep: Sequence[object] | None,
         scratch: Collection[str],
-        owner: object = None,
+        owners: Mapping[str, object] | None = None,
     ) -> None:
         self._session, self._frame, self._name, self._items = session, frame, name, items
-        self._keep, self._scratch, self._owner = keep, scratch, owner
+        self._keep, self._scratch, self._owners = keep, scratch, owners
         self._line, self._head = frame.f_lineno, frame.f_lasti
         self._place = len(session.marks)
         outer = session.loops[-1] if session.loops else None
@@ -173,7 +173,7 @@ class Loop:
         with self._refusals(), without_collections():
             iterator = self._items.as_state()
             self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
-            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owner)
+            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
             nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
                 session.claim(nbytes + self._state.growth().certain)
@@ -275,6 +275,7 @@ class Loop:
     def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
         """Describe the numbers and texts that the loop has not changed, and that are different in this run."""
         differing = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
+        differing = [path for path in differing if not path.startswith(tuple(self._owners or ()))]  # not the user's
         entries = self._state.entries() if differing else {}
         return [
             f"{path} is {began[path][2] or 'as it was'}, not {fresh[path][2] or 'new'}"
@@ -300,7 +301,7 @@ class Loop:
         """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
         self._session.marks[self._place] = None
         self._session.handlers.leave_loop()
-        if self._owner is not None:  # by an exception
+        if self._owners:  # by an exception
             return
         code, offset = self._frame.f_code, self._frame.f_lasti
         last = last_exit(code, self._head) if is_left_on_purpose(code, offset) else BY_EXCEPTION
@@ -356,6 +357,8 @@ class Loop:
             yield
         except Unkeepable as error:
             more = f". {_KEEP}" if isinstance(error, Refused) and self._keep is None else ""
+            if more and hasattr(self, "_state") and (culprit := self._state.culprit(error.path)):
+                more += f". The cause is {culprit[0]}. {how_to_register(culprit[1])}"
             raise UsageError(f"the loop over tg.steps in line {self._line}: {error}{more}") from None
 
     # ---- for `taskgraph check` ----

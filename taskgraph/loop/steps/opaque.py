@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import struct
 from collections.abc import Iterator
 
@@ -10,9 +11,9 @@ from numpy.lib.array_utils import byte_bounds
 
 from taskgraph._native.per_type import PerType
 from taskgraph.loop.state.adapter import Adapter, adapter_of, full_name
-from taskgraph.loop.state.attributes import ATOMS, slots_of
+from taskgraph.loop.state.attributes import ATOMS, attributes_of, slots_of
 from taskgraph.loop.state.gaps import Gap, how_to_register
-from taskgraph.loop.state.kinds import MEMORY, OBJECT, can_be_pickled, reduced
+from taskgraph.loop.state.kinds import MEMORY, OBJECT, REDUCED, can_be_pickled, reduced
 from taskgraph.loop.state.pointers import addresses_in
 from taskgraph.loop.state.snapshot import Found
 
@@ -34,13 +35,21 @@ def opaque_among(found: Found) -> Iterator[Gap]:
         if kind is OBJECT and _has_memory(type(value)) and not can_be_pickled(value, reduced):
             if type(value).__name__ == "SwigPyObject" and (proxy := path.rpartition(".")[0]) in found:
                 path, value = proxy, found[proxy][0]  # the program knows only the proxy
-        elif kind is not MEMORY or not _points_beyond(value, found):
+        elif not (_has_handle(value) if kind is REDUCED else kind is MEMORY and _points_beyond(value, found)):
             continue
         paths.setdefault(type(value), []).append(path)
     for cls, (path, *others) in paths.items():
         more = f" So are {len(others)} more of its class." if others else ""
         why = f"an object of class {full_name(cls)} with memory in compiled code, which taskgraph cannot save"
         yield Gap(path, why, f"{more} {how_to_register(cls)}".lstrip())
+
+
+def _has_handle(value: object) -> bool:
+    """Return whether an object points into compiled code. Nothing tells what its pickle leaves out."""
+    return adapter_of(type(value)) == Adapter() and any(
+        type(one).__module__ == "_cffi_backend" or (isinstance(one, ctypes.c_void_p | ctypes._Pointer) and bool(one))
+        for one in attributes_of(value).values()
+    )
 
 
 def _points_beyond(value: object, found: Found) -> bool:

@@ -34,7 +34,7 @@ from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.pickling import NO_TASK, StatePickler
 from taskgraph.loop.state.snapshot import Found, LoopState, SavedState
 from taskgraph.loop.state.walk import Among, Rules, Unkeepable, walk
-from taskgraph.loop.steps.dry_run import unrestorable_among
+from taskgraph.loop.steps.dry_run import unrestorable_among, views_among
 from taskgraph.loop.steps.left_out import places_kept, without_place
 from taskgraph.loop.steps.opaque import opaque_among
 
@@ -71,8 +71,8 @@ class Variables(LoopState):
         The names of variables to leave out.
     iterator
         What the loop iterates over, if its position is state.
-    owner
-        The object of a library that makes the steps, if there is one. It is state, even if nothing reads it later.
+    owners
+        The object of a library that makes the steps, and others that its adapter names, by path.
 
     Raises
     ------
@@ -88,7 +88,7 @@ class Variables(LoopState):
         keep: Sequence[object] | None,
         scratch: Collection[str],
         iterator: object = None,
-        owner: object = None,
+        owners: Mapping[str, object] | None = None,
     ) -> None:
         self._frames = _frames_of(frame)
         self._scratch = frozenset(scratch)
@@ -97,8 +97,8 @@ class Variables(LoopState):
         self._late: dict[str, object] = {} if iterator is None or keep is not None else {_ITEMS: self._items}
         self._skips_items = False
         self._left_out = {}
-        self._is_owned = owner is not None
-        self._nameless = [] if owner is None else [Slot(f"the {type(owner).__name__}", owner)]
+        self._is_owned = bool(owners)
+        self._nameless = [Slot(path, one) for path, one in (owners or {}).items()]
         load_adapters()
         self._used = self._used_by_functions(keeps_all=keep is None)
         self._look_for_scratch()
@@ -216,7 +216,9 @@ class Variables(LoopState):
     def gaps(self) -> Iterator[Gap]:
         """Yield what a restore would not bring back, as far as can be told before the first step."""
         yield from opaque_among(self._found)
-        yield from unrestorable_among(self._places().values())
+        entries = self._places().values()
+        yield from unrestorable_among(entries)
+        yield from views_among(entries)
 
     def culprit(self, path: str) -> tuple[str, type] | None:
         """Return the innermost object that cannot be saved, with its path, given that of one around it."""

@@ -148,6 +148,42 @@ def test_a_pointer_is_a_gap_unless_it_points_into_the_state(tmp_path, target, is
     assert (done.status, "NOT PROTECTED: sim is" in done.stderr) == (0, is_named), done
 
 
+WITH_PICKLES = """
+import ctypes
+
+class Space:
+    def __init__(self):
+        self.handle = ctypes.c_void_p(8)
+    def __getstate__(self):
+        return {"bodies": 1}
+    def __setstate__(self, state):
+        self.__init__()
+
+class Data:
+    def __init__(self, content=bytes(16)):
+        self.memory = bytearray(content)
+    def __reduce__(self):
+        return Data, (bytes(self.memory),)
+"""
+
+
+def test_a_pickle_does_not_vouch_for_a_handle_or_for_a_view_into_its_object(tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages" / "physics.py").write_text(WITH_PICKLES)
+    source = """
+        import physics
+        space, data = physics.Space(), physics.Data()
+        view, other = np.frombuffer(data.memory), np.frombuffer(bytearray(8))
+        for step in tg.steps(2):
+            say(bool(space), bool(data), view, other)
+    """
+    done = run(write(tmp_path, source), ranks=None, env={"PYTHONPATH": "site-packages"})
+    assert done.stdout == "True True [0. 0.] [0.]\n" * 2
+    assert "NOT PROTECTED: space is an object of class physics.Space" in done.stderr
+    assert "NOT PROTECTED: view is a view of the memory of data" in done.stderr
+    assert "other is" not in done.stderr
+
+
 OWN_HANDLER = """
     leaving, total = False, 0
     def note(number, frame):

@@ -8,6 +8,7 @@ from typing import Any
 
 from taskgraph.backends.checkpoint_values import ranges_of
 from taskgraph.loop.adapters.torch.tensors import TensorKind, state_of_module, torch
+from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, mark_as_scratch
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
 from taskgraph.loop.state.kind import Kind, Parts, Reduced, Shard
 
@@ -34,6 +35,9 @@ class FullySharded(Kind):
 
     def parts(self, value: Any) -> Parts:
         """Return the attributes, and FSDP's groups of parameters: hooks that the first step registers refer to them."""
+        for table in (getattr(one, name) for one in value.modules() for name in _HOOKS_OF_FSDP):
+            if id(table) not in SCRATCH_OBJECTS:
+                mark_as_scratch(table)
         groups = {f"parameters of FSDP {at}": one for at, one in enumerate(_groups_of(value))}
         return named(self.content(value) | groups)
 
@@ -53,6 +57,8 @@ class FullySharded(Kind):
         return _ACCUMULATES if any(map(_has_hidden_gradients, _groups_of(value))) else None
 
 
+_HOOKS_OF_FSDP = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
+"""The first use of a model fills these, with numbers that are different in each process."""
 _OF_FSDP = "__composable_api_state_key"
 _ACCUMULATES = "a module whose gradients FSDP has not reduced yet, after set_requires_gradient_sync(False)"
 

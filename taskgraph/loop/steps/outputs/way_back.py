@@ -95,6 +95,7 @@ def published(journal: FileJournal, launch: int) -> UndoOutcome:
 
 def _report(plan: UndoPlan, journal: FileJournal) -> None:
     steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
+    steps = (one for one in steps if not plan.left.get(one.paths[-1]))  # these are named below
     if undone := [one.paths[-1] for one in steps if one.kind != "new" or not (journal.root / one.path).exists()]:
         attic = journal.attic.directory
         kept = f"; what that took away is in {_shown(attic)} until the job writes it again" if attic.exists() else ""

@@ -1,0 +1,26 @@
+"""LAMMPS is not protected: after `read_restart` it needs the fixes, dumps and computes of its input again."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskgraph.loop.state.adapter import adapt_for_steps
+from taskgraph.loop.state.gaps import Gap, note_gap
+from taskgraph.loop.state.register import in_place
+
+_REMEDY = """\
+Before the loop, write
+    tg.register(
+        "lammps.lammps",
+        write=lambda lmp, directory: lmp.command(f"write_restart {directory}/restart"),
+        read=lambda lmp, directory: lmp.commands_string(f"clear\\nread_restart {directory}/restart\\n" + SETTINGS),
+        collective=True,
+    )
+  where SETTINGS are the commands of your input that a restart file lacks, such as its fixes"""
+
+
+def _say_so(_: Any) -> None:
+    note_gap(Gap("the instance of LAMMPS", "an object of class lammps.lammps, which taskgraph cannot save", _REMEDY))
+
+
+adapt_for_steps("lammps.lammps", in_place("lammps.lammps", _say_so, lambda instance, state: None))

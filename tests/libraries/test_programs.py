@@ -1,0 +1,169 @@
+"""Programs in the style of the demos of libraries are killed, and stopped, and end as they do without taskgraph."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import re
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from taskgraph.testing import mpirun
+from tests.libraries.contents import contents_of
+from tests.scripts import run
+
+EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
+PROGRAMS = Path(__file__).parent / "programs"
+ENV = {
+    "KERAS_BACKEND": "torch",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "MASTER_ADDR": "127.0.0.1",
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_HUB_OFFLINE": "1",
+}
+# Goes before a program: in the first run it gets the signal of a time limit in step 9.
+STOPPING = """\
+import os, signal
+from taskgraph import trace
+
+def stop(point, what):
+    if point == "step" and what[0] == 9 and "JOB_STOPS" in os.environ:
+        os.kill(os.getpid(), signal.SIGUSR1)
+
+trace.hook = stop
+"""
+
+
+class Case(NamedTuple):
+    ranks: int = 1
+    has_torch: bool = False
+
+
+CASES = {
+    "ase_dynamics": Case(),
+    "dedalus_shear": Case(2),
+    "devito_waves": Case(),
+    "dolfinx_heat": Case(2),
+    "emcee_sampler": Case(),
+    "fipy_diffusion": Case(),
+    "keras_epochs": Case(),
+    "keras_fit": Case(),
+    "lightning_trainer": Case(2, has_torch=True),
+    "openmm_context": Case(),
+    "openmm_simulation": Case(),
+    "rebound_planets": Case(),
+    "transformers_trainer": Case(2, has_torch=True),
+}
+
+
+def need(package):
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is missing: make libraries-test")
+
+
+def without_taskgraph(text):
+    return re.sub(r"(?m)^.*# added\n", "", text).replace("tg.steps(", "range(")
+
+
+def script_in(folder, text):
+    folder.mkdir()
+    (folder / "script.py").write_text(text)
+    (folder / "dedalus.cfg").write_text("[transforms-fftw]\nPLANNING_RIGOR = estimate\n")
+    return folder / "script.py"
+
+
+def run_plainly(script, case):
+    launcher = ["mpirun", "-n", str(case.ranks), sys.executable] if case.ranks > 1 else [sys.executable]
+    if case.has_torch:
+        launcher = [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--local-addr=127.0.0.1",
+            f"--nproc-per-node={case.ranks}",
+        ]
+    environ = mpirun.environment(os.environ, script.parent.parent) | ENV
+    done = subprocess.run(
+        [*launcher, script.name], cwd=script.parent, env=environ, capture_output=True, text=True, timeout=300
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def result_in(stdout):
+    [result] = re.findall("RESULT .*", stdout)
+    return result
+
+
+def assert_kept_work(done):
+    assert done.status == 0, done
+    assert "NOT PROTECTED" not in done.stderr, done
+    assert int(re.findall(r"goes on at step (\d+)", done.stderr)[-1]) > 0, done
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", CASES)
+def test_a_program_ends_as_without_taskgraph(tmp_path, name):
+    case, text = CASES[name], (PROGRAMS / f"{name}.py").read_text()
+    need(name.partition("_")[0])
+    plain = script_in(tmp_path / "plain", without_taskgraph(text))
+    expected = result_in(run_plainly(plain, case)), contents_of(plain.parent)
+    env = ENV | {"TMPDIR": str(tmp_path)}  # libraries leave their caches there
+    options = {"ranks": case.ranks, "flags": ["--torch"] * case.has_torch, "env": env, "checkpoint_every": 5}
+
+    killed = script_in(tmp_path / "killed", text)
+    done = run(killed, checkpoint=tmp_path / "first", faults=f"kill rank={case.ranks - 1} step=19", **options)
+    assert_kept_work(done)
+    assert (result_in(done.stdout), contents_of(killed.parent)) == expected
+
+    stopped = script_in(tmp_path / "stopped", STOPPING + text)
+    first = run(stopped, checkpoint=tmp_path / "second", **options | {"env": env | {"JOB_STOPS": ""}})
+    assert first.status == 75, first
+    done = run(stopped, checkpoint=tmp_path / "second", **options)
+    assert_kept_work(done)
+    assert (result_in(done.stdout), contents_of(stopped.parent)) == expected
+
+
+def test_lammps_is_not_protected(tmp_path):
+    need("lammps")
+    done = run(script_in(tmp_path / "job", (PROGRAMS / "lammps_melt.py").read_text()), env=ENV)
+    assert done.status == 0, done
+    assert "NOT PROTECTED: the instance of LAMMPS" in done.stderr
+
+
+def test_lammps_goes_on_from_its_own_restart_with_the_lines_that_the_job_prints(tmp_path):
+    need("lammps")
+    text = (PROGRAMS / "lammps_melt.py").read_text()
+    plain = run(script_in(tmp_path / "plain", text), env=ENV)
+    [advice] = re.findall(r"(?s)Before the loop, write\n(.*?)\n  where", plain.stderr)[:1]
+    settings = "neigh_modify every 5 delay 0 check no\nfix 1 all nvt temp 1.5 1.5 0.5"
+    text = text.replace("energies = []", f"SETTINGS = {settings!r}\n{textwrap.dedent(advice)}\nenergies = []")
+    options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=1 step=27"}
+    done = run(script_in(tmp_path / "killed", text), env=ENV, **options)
+    assert_kept_work(done)
+    ours, theirs = (json.loads(result_in(one.stdout).removeprefix("RESULT ")) for one in (done, plain))
+    assert ours == pytest.approx(theirs, rel=1e-9)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("name", "package", "steps"), [("water", "openmm", 40), ("trainer", "transformers", 8)])
+def test_an_example_prints_the_same_after_a_kill(tmp_path, name, package, steps):
+    need(package)
+    ranks, env = 1 + (name == "trainer"), ENV | {"HF_HUB_OFFLINE": "0", "TMPDIR": str(tmp_path)}
+    options = {"ranks": ranks, "flags": ["--torch"] * (ranks - 1), "env": env}
+    text = (EXAMPLES / f"{name}.py").read_text()
+    plain = run(script_in(tmp_path / "plain", text), steps, **options)
+    faults = f"kill rank=0 step={steps - 1}"
+    done = run(
+        script_in(tmp_path / "killed", text), steps, checkpoint="saved", checkpoint_every=5, faults=faults, **options
+    )
+    assert_kept_work(done)
+    assert re.findall("(?m)^(?:energy|mean loss) .*", done.stdout) == [plain.stdout.splitlines()[-1]]
