@@ -75,7 +75,7 @@ def test_a_compiled_object_that_its_pickle_restores_raises_no_alarm(tmp_path):
     assert done.returncode == 0, done
 
 
-def test_a_short_program_whose_state_is_kept_passes_and_its_own_checkxy_are_not_touched(tmp_path):
+def test_a_short_program_whose_state_is_kept_passes_and_its_own_checkpoints_are_not_touched(tmp_path):
     step = (
         "for inner in comm.steps(2):\n    x += comm.allreduce(rng.random())\ntotal += x.sum() + (time.time() > began)"
     )

@@ -1,4 +1,4 @@
-"""Jobs in a real cgroup with a memory limit, as Slurm and containers make one. The kernel never has to kill a rank."""
+"""Jobs in a real cgroup with a memory limit, as Slurm and containers make one."""
 
 from __future__ import annotations
 
@@ -92,3 +92,12 @@ def test_an_array_that_may_change_is_refused_once_it_has(group, tmp_path):
     assert refused.status == 1, refused
     assert refused.stdout.count("a step") <= 4
     assert re.search(REFUSAL, refused.stderr.partition("its large arrays")[2].partition("\n")[2]), refused
+
+
+def test_a_kill_for_lack_of_memory_is_named(group, tmp_path):
+    (group.path / "memory.limit_in_bytes").write_text(str(700 << 20))
+    enter = "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group.path / "cgroup.procs")
+    script = write(tmp_path, "for step in tg.steps(3):\n    np.ones(step << 27).sum()")
+    done = run(script, within=enter, ranks=1)
+    assert done.status != 0, done
+    assert "the kernel has killed a process for lack of memory" in done.stderr, done

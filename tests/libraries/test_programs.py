@@ -105,8 +105,8 @@ def result_in(stdout):
 
 def assert_kept_work(done):
     assert done.status == 0, done
-    assert "NOT PROTECTED" not in done.stderr, done
-    assert int(re.findall(r"goes on at step (\d+)", done.stderr)[-1]) > 0, done
+    assert "NOT PROTECTED" not in done.stderr + done.stdout, done  # the progress bar of Lightning redirects
+    assert int(re.findall(r"goes on at step (\d+)", done.stderr + done.stdout)[-1]) > 0, done
 
 
 @pytest.mark.timeout(900)
@@ -130,6 +130,16 @@ def test_a_program_ends_as_without_taskgraph(tmp_path, name):
     done = run(stopped, checkpoint=tmp_path / "second", **options)
     assert_kept_work(done)
     assert (result_in(done.stdout), contents_of(stopped.parent)) == expected
+
+
+def test_openmm_says_that_a_barostat_takes_another_way(tmp_path):
+    need("openmm")
+    text = (PROGRAMS / "openmm_simulation.py").read_text()
+    text = text.replace("integrator = ", "system.addForce(mm.MonteCarloBarostat(1, 100))\nintegrator = ")
+    options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=0 step=19"}
+    done = run(script_in(tmp_path / "job", text), ranks=1, **options)
+    assert_kept_work(done)
+    assert "lacks the counters of its barostat" in done.stderr
 
 
 def test_lammps_is_not_protected(tmp_path):

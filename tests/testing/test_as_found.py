@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from taskgraph.backends.preload import LIBRARY
+from taskgraph.testing.as_found import files_as_found
 from tests.scripts import LIMIT_S, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
@@ -38,3 +42,14 @@ def test_a_check_leaves_the_files_as_it_has_found_them(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert found() == before
+
+
+@pytest.mark.skipif(not shutil.which("c++"), reason="needs c++")
+def test_a_stream_of_cpp_passes_both_copies_of_the_library(tmp_path):
+    source = Path(__file__).parents[1] / "programs" / "writer.cpp"
+    subprocess.run(["c++", "-shared", "-fPIC", source, "-o", "writer.so"], cwd=tmp_path, check=True, timeout=LIMIT_S)
+    command = [sys.executable, "-c", "import ctypes; ctypes.CDLL('./writer.so').open_files()"]
+    with contextlib.chdir(tmp_path), files_as_found(os.environ) as environ:
+        subprocess.run(command, env=environ, check=True, timeout=LIMIT_S)
+        assert (tmp_path / "log.out").read_text() == "a header\n"
+    assert not (tmp_path / "log.out").exists()

@@ -83,16 +83,24 @@ int fclose(FILE *stream) {
 #define FILEBUF(method) "_ZNSt13basic_filebufIcSt11char_traitsIcEE" method
 #define FILEBUF_OPEN FILEBUF("4openEPKcSt13_Ios_Openmode")
 
+static void *find_in(const char *file, const char *name) {
+    void *handle = dlopen(file, RTLD_LAZY | RTLD_NOLOAD), *found = handle ? dlsym(handle, name) : NULL;
+    if (handle) dlclose(handle);
+    return found;
+}
+
+/* `taskgraph check` preloads two copies of this library, which would call each other for ever. */
+static void *unless_ours(void *function) {
+    Dl_info info;
+    return function && dladdr(function, &info) && find_in(info.dli_fname, "tg_journal_flush") ? NULL : function;
+}
+
 /* Python loads extensions with RTLD_LOCAL, where RTLD_NEXT does not look. Their own handles do. */
 static void *as_seen_by(void *caller, const char *name) {
     Dl_info info;
-    void *found = dlsym(RTLD_NEXT, name);
-    for (int attempt = 0; !found && attempt < 2; attempt++) {
-        void *handle =
-            dlopen(!attempt && dladdr(caller, &info) ? info.dli_fname : "libstdc++.so.6", RTLD_LAZY | RTLD_NOLOAD);
-        if (handle) found = dlsym(handle, name), dlclose(handle);
-    }
-    return found;
+    void *found = unless_ours(dlsym(RTLD_NEXT, name));
+    if (!found && dladdr(caller, &info)) found = unless_ours(find_in(info.dli_fname, name));
+    return found ? found : find_in("libstdc++.so.6", name);
 }
 
 void *open_filebuf(void **filebuf, const char *path, int mode) __asm__(FILEBUF_OPEN);

@@ -9,7 +9,8 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import require, wrap
+from taskgraph.loop.adapters._hooks import require, wrap, wrapped
+from taskgraph.loop.state import random_state
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _keras = sys.modules["keras"]
@@ -51,6 +52,15 @@ def _restore_layer(layer: Any, state: dict[str, Any]) -> None:
         if state["optimizer"]["built"] and not layer.optimizer.built:
             layer.optimizer.build(layer.trainable_variables)
         _restore_optimizer(layer.optimizer, state["optimizer"])
+        if state["optimizer"]["built"]:
+            wrap(layer, "_symbolic_build", _without_drawing)
+
+
+def _without_drawing(build: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+    """Let `fit` build the loss and the metrics again. The first run has drawn the batch for that in its first step."""
+    before = random_state.take()
+    build(*arguments, **keywords)
+    random_state.restore(before)
 
 
 def _save_optimizer(optimizer: Any) -> dict[str, Any]:
@@ -61,34 +71,50 @@ def _restore_optimizer(optimizer: Any, state: dict[str, Any]) -> None:
     _assign(optimizer.variables, state["variables"])
 
 
+class _Fit:
+    """One call of `Model.fit`."""
+
+    def __init__(self, model: Any, steps: Callable[..., Marker], epochs: range, callbacks: list[Any]) -> None:
+        self._model, self._epochs, self._callbacks = model, epochs, callbacks
+        self._shuffles: dict[str, int] = {}
+        self._data: Any = None
+        self.marker = steps(len(epochs), callbacks=callbacks, shuffles=self._shuffles)
+
+    def build(self, plain: Callable[..., None], iterator: Any = None, **keywords: Any) -> None:
+        self._data = self._data or getattr(iterator, "data_adapter", None)  # the first is that of the training
+        plain(iterator=iterator, **keywords)
+
+    def restore(self, logs: object) -> None:
+        """Restore, after the other callbacks have reset themselves."""
+        self._model._initial_epoch = self._epochs.start + next(self.marker, len(self._epochs))
+        self._model.history = next(one for one in self._callbacks if isinstance(one, _keras.callbacks.History))
+        vars(self._data).update(self._shuffles)
+
+    def begin_epoch(self, epoch: int, logs: object) -> None:
+        if epoch > self._model._initial_epoch:
+            if hasattr(self._data, "_epoch"):  # the order of an array follows from it
+                self._shuffles["_epoch"] = self._data._epoch
+            next(self.marker)
+
+
 def _protect(model: Any, steps: Callable[..., Marker]) -> None:
-    require("Keras 3.16", model, "_initial_epoch")
+    require("Keras 3.16", model, "_initial_epoch", "_symbolic_build")
 
     def fit(plain: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         call = inspect.signature(plain).bind(*arguments, **keywords)
         call.apply_defaults()
-        given, first, last = call.arguments, call.arguments["initial_epoch"], call.arguments["epochs"]
+        given, of_keras = call.arguments, _keras.callbacks
         if given["steps_per_epoch"] is not None:
             raise UsageError("with steps_per_epoch= an epoch begins where the last has ended, which Keras cannot save")
         callbacks = list(given["callbacks"] or ())
-        if not any(isinstance(one, _keras.callbacks.History) for one in callbacks):
-            callbacks.append(_keras.callbacks.History())
-        marker, start = steps(max(last - first, 0), callbacks=callbacks), last
-
-        def begin(logs: object) -> None:  # after the other callbacks have reset themselves
-            nonlocal start
-            start = model._initial_epoch = first + next(marker, last - first)
-            model.history = next(one for one in callbacks if isinstance(one, _keras.callbacks.History))
-
-        with ExitStack() as stack:
-            stack.callback(setattr, model, "_initial_epoch", None)
-            ending = stack.enter_context(ExitStack())
-            ending.enter_context(marker)
-            before = _keras.callbacks.LambdaCallback(
-                on_epoch_begin=lambda epoch, logs: epoch > start and next(marker),
-                on_train_end=lambda logs: ending.close(),
-            )
-            given["callbacks"] = [before, *callbacks, _keras.callbacks.LambdaCallback(on_train_begin=begin)]
+        if not any(isinstance(one, of_keras.History) for one in callbacks):
+            callbacks.append(of_keras.History())
+        run, ending = _Fit(model, steps, range(given["initial_epoch"], given["epochs"]), callbacks), ExitStack()
+        first = of_keras.LambdaCallback(on_epoch_begin=run.begin_epoch, on_train_end=lambda logs: ending.close())
+        given["callbacks"] = [first, *callbacks, of_keras.LambdaCallback(on_train_begin=run.restore)]
+        with wrapped(model, _symbolic_build=run.build), ending:
+            ending.callback(setattr, model, "_initial_epoch", None)
+            ending.enter_context(run.marker)
             return plain(*call.args, **call.kwargs)
 
     wrap(model, "fit", fit)

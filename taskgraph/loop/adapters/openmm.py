@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,7 +15,12 @@ from taskgraph.loop.state.register import Marker, register
 _SETTINGS = "StepSize", "Temperature", "Friction", "ConstraintTolerance", "ErrorTolerance", "DrudeTemperature"
 _TERMS = "Particle", "Exception", "Bond", "Angle", "Torsion"
 _AT_ONCE = 10  # as `Simulation.step` does
+_BAROSTAT = (
+    "taskgraph: a checkpoint of OpenMM lacks the counters of its barostat, so from here on the trajectory is not "
+    "that of a run without a resume"
+)
 
+log = logging.getLogger(__name__)
 _xml = sys.modules["openmm"].XmlSerializer
 
 
@@ -38,6 +44,8 @@ def _restore(context: Any, state: dict[str, Any]) -> None:
                 _set_parameters(force, like, context)
         if _xml.serialize(system) != state["system"]:
             raise UsageError("the System differs from the saved one in more than the parameters of its forces")
+    if any("Barostat" in type(force).__name__ for force in system.getForces()):
+        log.warning(_BAROSTAT)
     context.loadCheckpoint(state["checkpoint"])
     for name, value in state["integrator"].items():
         getattr(context.getIntegrator(), f"set{name}")(value)

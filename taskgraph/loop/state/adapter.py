@@ -437,6 +437,11 @@ def offer_package(name: str, path: Iterable[str]) -> None:
         offer(module.name, f"{name}.{module.name}")
 
 
+def is_loading() -> bool:
+    """Return whether the caller is an adapter that is being loaded, and not the program."""
+    return bool(_loading)
+
+
 def load_with(library: str) -> None:
     """Load our adapter of a library as soon as that is imported, and not only when an object needs it."""
     after_import(library, partial(_load, *next(one for one in _offers if one[0] == library)))

@@ -22,6 +22,7 @@ from taskgraph.loop.state.adapter import (
     give_protector,
     given,
     given_names,
+    is_loading,
     libraries,
     load_adapters,
     mark_as_scratch,
@@ -153,7 +154,7 @@ def _by_state(cls: type | str, name: str, save: Any, restore: Any, make: Any, sc
     _check(call, "save(obj)", save, 1)
     _check(call, "restore(obj, state)", restore, 2)
     _check(call, "make()" if scratch else "make(state)", make, 0 if scratch else 1)
-    reduce = _Reduce(cls, name, save, make)
+    reduce = _Reduce(cls, name, save, make, is_loading())
     if save is None:
         return Adapter(SCRATCH, reduce=reduce, is_given=True)
     kind = None if restore is None else _Registered(name, save, restore)
@@ -337,11 +338,13 @@ class _Reduce:
     name: str
     save: Callable[[Any], Any] | None
     make: Callable[..., Any] | None
+    is_of_package: bool = False  # the user has not chosen this adapter, so an object that has a pickle may use it
 
     def __call__(self, value: object, is_state: bool) -> Reduced | None:
         if self.make is not None:
             return _make, (self.cls, *([] if self.save is None else [_call("save", self.name, self.save, value)]))
-        if self.save is not None and is_state:
+        has_pickle = hasattr(value, "__setstate__") or type(value).__reduce__ is not object.__reduce__
+        if self.save is not None and is_state and not (self.is_of_package and has_pickle):
             raise CannotCopy(
                 f"the loop has made this {type(value).__name__}, so restore= has no object to restore: give "
                 f"tg.register({self.name}, ...) also make=, which returns a new one from a state. If save= has "

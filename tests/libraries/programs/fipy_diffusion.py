@@ -8,9 +8,12 @@ mesh, time = Grid1D(nx=20, dx=1.0), Variable(0.0)
 phi = CellVariable(mesh=mesh, value=0.0, hasOld=True)
 phi.constrain(1 + time, mesh.facesLeft)
 equation = TransientTerm() == DiffusionTerm(coeff=1 + phi.faceValue) - 0.1 * phi.old
-for _ in tg.steps(30):
+frames = []
+for step in tg.steps(30):
+    if step == 3:
+        frames.append(phi.copy())
     time.setValue(time() + 0.5)
     phi.updateOld()
     for _sweep in range(2):
         equation.sweep(var=phi, dt=0.5)
-print("RESULT", phi.value.round(11).tolist())  # the first sweep of an equation rounds in another way
+print("RESULT", phi.value.round(11).tolist(), frames[0].value.sum())  # a first sweep rounds in another way
