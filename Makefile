@@ -100,7 +100,7 @@ outputs-test: build
 
 trainers-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*'
-	python -m pytest tests/libraries -k 'trainer or keras'
+	python -m pytest tests/libraries -k 'trainer or transformers or keras'
 
 science-test: build
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*'

@@ -127,6 +127,12 @@ def name(process: Process) -> str:
     return found.name if found is not None and found.start == process.start else ""
 
 
+def environment_of(process: Process) -> dict[str, str]:
+    """Return the variables with which a process was started. Raises `OSError` if they cannot be read."""
+    with open(f"/proc/{process.pid}/environ", "rb") as file:
+        return dict(item.partition("=")[::2] for item in os.fsdecode(file.read()).split("\0"))
+
+
 def ancestors(process: Process) -> Iterator[Process]:
     """Yield the parent of a process, the parent's parent and so on, without init."""
     found = read_stat(process.pid)

@@ -6,8 +6,8 @@
 3. A keeper that runs the job's etcd stays as long as the job, even without ranks. It lets other keepers leave first,
    but waits only briefly for them.
 4. If a supervisor may launch the job again, the snapshots are kept for that attempt. They are kept as long as the
-   supervisor is known to live, or a batch system says that the job does, else for at most two minutes. The next attempt
-   ends this keeper.
+   supervisor is known to live, or a batch system says that the job does, else for two minutes after the last sign
+   of a later attempt. The next attempt ends this keeper.
 """
 
 from __future__ import annotations

@@ -100,4 +100,4 @@ def test_a_kill_for_lack_of_memory_is_named(group, tmp_path):
     script = write(tmp_path, "for step in tg.steps(3):\n    np.ones(step << 27).sum()")
     done = run(script, within=enter, ranks=1)
     assert done.status != 0, done
-    assert "the kernel has killed a process for lack of memory" in done.stderr, done
+    assert "probably by the kernel for lack of memory" in done.stderr, done

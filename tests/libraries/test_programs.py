@@ -132,6 +132,17 @@ def test_a_program_ends_as_without_taskgraph(tmp_path, name):
     assert (result_in(done.stdout), contents_of(stopped.parent)) == expected
 
 
+def test_the_registries_of_transformers_are_not_searched(tmp_path):
+    need("transformers")
+    text = """import sys, taskgraph as tg
+from transformers import CONFIG_MAPPING
+for step in tg.steps(2):
+    config = CONFIG_MAPPING["gpt2"]()
+print("transformers.models.llama.configuration_llama" in sys.modules)
+"""
+    assert run(script_in(tmp_path / "job", text), ranks=None, env={"TMPDIR": str(tmp_path)}).stdout == "False\n"
+
+
 def test_openmm_says_that_a_barostat_takes_another_way(tmp_path):
     need("openmm")
     text = (PROGRAMS / "openmm_simulation.py").read_text()

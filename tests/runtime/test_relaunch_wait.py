@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+import os
+import secrets
 import subprocess
 import sys
 
@@ -10,6 +13,8 @@ import pytest
 from taskgraph.backends.processes import Process
 from taskgraph.backends.slurm import BatchState
 from taskgraph.errors import UsageError
+from taskgraph.protocol.keeper_phases import HOLD_S
+from taskgraph.runtime.host.supervised import DIGITS, SupervisedAttempt
 from taskgraph.runtime.keeper.relaunch_wait import AGENT, RelaunchWait
 
 
@@ -81,3 +86,20 @@ def test_in_a_pod_snapshots_are_held_as_long_as_its_agent_lives(monkeypatch):
     assert (holding.is_expected(), holding.limit_s) == (True, float("inf"))
     agent.communicate(b"\n")
     assert not holding.is_expected()
+
+
+@pytest.mark.parametrize(("number", "is_later"), [(1, False), (2, True)])
+def test_the_code_before_the_loop_of_a_later_attempt_may_take_any_time(tmp_path, monkeypatch, number, is_later):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    clock, own = Clock(), SupervisedAttempt(1, secrets.token_hex(DIGITS)[:DIGITS], tmp_path)
+    holding = RelaunchWait(None, own, batch_state=lambda environ: BatchState.RUNS, clock=clock)
+    environ = os.environ | {"TASKGRAPH_SUPERVISED": dataclasses.replace(own, number=number).encode()}
+    command = [sys.executable, "-c", "print(flush=True); input()"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ) as rank:
+        rank.stdout.readline()
+        for clock.now in (0.0, 1000.0):
+            assert holding.is_expected()
+        rank.communicate(b"\n")
+    clock.now = 1100.0
+    assert holding.is_expected()
+    assert holding.limit_s == HOLD_S + 1000 * is_later

@@ -11,6 +11,7 @@ from typing import Any
 
 from taskgraph.loop.cpython.flow import code_within
 from taskgraph.loop.cpython.names import globals_assigned, globals_given_attributes
+from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, class_data, is_dead_proxy, is_found_by_name
 from taskgraph.loop.state.origin import is_at_module_level, is_of_library, is_of_program
 
@@ -185,6 +186,8 @@ class Globals:
         elif isinstance(value, type) and is_of_program(value.__module__) and is_at_module_level(value):
             for base in filter(lambda one: is_of_program(one.__module__), value.__mro__):
                 self._add_class(base)
+            self._add_value(type(value))
+        elif isinstance(value, dict) and adapter_of(type(value)).is_given:  # as a registry that imports when it is read
             self._add_value(type(value))
         elif isinstance(value, dict | list | tuple):
             for one in value.values() if isinstance(value, dict) else value:

@@ -13,6 +13,7 @@ import collections
 import ctypes
 import io
 import pickle
+import re
 import sys
 import types
 import weakref
@@ -33,10 +34,10 @@ from taskgraph.loop.state.cached_results import (
     uses_variables_around,
 )
 from taskgraph.loop.state.digest import Prints, checksum, differing, fingerprint
-from taskgraph.loop.state.entries import Entry, Slot, assign, delete
+from taskgraph.loop.state.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.loop.state.gaps import how_to_register
 from taskgraph.loop.state.kind import Hooks, Kind
-from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, can_be_pickled, kind_of
+from taskgraph.loop.state.kinds import BASE, LOCK, OBJECT, SCRATCH, can_be_pickled, kind_of
 from taskgraph.loop.state.listing import sizes_of
 from taskgraph.loop.state.locks import is_held
 from taskgraph.loop.state.outside import Outside
@@ -430,7 +431,7 @@ class LoopState:
         needs_all
             Whether the state must contain all variables that the program has now.
         """
-        saved = self.load(state)
+        saved = self.load(state, self._left_out_now)
         added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
         if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
@@ -438,7 +439,7 @@ class LoopState:
         now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
         hashed = {path for path, number in saved.prints.items() if number}  # format 2 has checksums of all tensors
         prints = self._fingerprint(now, hashed)
-        changed = differing(saved.prints, prints)
+        changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
         if changed:
             moved = self._follow_views(now, saved.prints, prints)
             changed = [path for path in changed if path not in moved]
@@ -448,6 +449,16 @@ class LoopState:
                 f"different after the restart: {self._why_different(changed[0])}",
             )
         self._let_arrays_end()
+
+    def _is_in_scratch(self, path: str) -> bool:
+        """Return whether a path leads through a scratch object. A state from before its adapter has such paths."""
+        ends = (found.start() for found in re.finditer(r"[.\[ ]|$", path))
+        return any(self._found.get(path[:end], (None, None))[1] is SCRATCH for end in ends)
+
+    def _left_out_now(self, path: str) -> object:
+        if not self._is_in_scratch(path):
+            raise Unkeepable(path, "in the saved state, but not in the program")
+        return LeftOut(path)
 
     def _follow_views(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
         """Move the content of memory that the program aligns by itself to where its views lie now. Return their paths.

@@ -38,6 +38,11 @@ from taskgraph.runtime.checkpoints.check import Sample
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
+_MANY = 10
+_EACH_A_COPY = (
+    "taskgraph: the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
+    "If a loop lies around it, let that iterate over tg.steps too"
+)
 _KEEP = "Or list all that has to be saved, in keep=[...]"
 
 log = logging.getLogger(__name__)
@@ -170,6 +175,7 @@ class Loop:
             raise session.refusal
         if self._outer is None:
             session.files.begin_loop()
+            self._warn_of_many()
         with self._refusals(), without_collections():
             iterator = self._items.as_state()
             self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
@@ -203,6 +209,11 @@ class Loop:
             session.marks[self._place] = take().frozen()  # the first step may contain a loop
         self._stride.began = time.monotonic()
         return items
+
+    def _warn_of_many(self) -> None:
+        runs = sum(one is not None and one.loop == self._name for one in self._session.marks[-10 * _MANY :])
+        if runs >= _MANY and self._session.meetings.rank == 0:
+            self._session.warn_once(self._name, _EACH_A_COPY.format(line=self._line))
 
     def _resume(self, mark: Mark) -> Iterator[Any] | None:
         """Restore the state of a mark, and return the items from its step on."""

@@ -22,6 +22,7 @@ from taskgraph.loop.state import holdings
 from taskgraph.loop.state.adapter import full_name, libraries, load_adapters
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, is_found_by_name
 from taskgraph.loop.state.by_name import named_in_texts
+from taskgraph.loop.state.constants import note_constants
 from taskgraph.loop.state.covered import cover
 from taskgraph.loop.state.directories import InSharedDirectory
 from taskgraph.loop.state.entries import Entry, Slot, assign, entries_of, is_ours
@@ -100,6 +101,7 @@ class Variables(LoopState):
         self._is_owned = bool(owners)
         self._nameless = [Slot(path, one) for path, one in (owners or {}).items()]
         load_adapters()
+        note_constants()
         self._used = self._used_by_functions(keeps_all=keep is None)
         self._look_for_scratch()
         if keep is not None:

@@ -92,7 +92,7 @@ class Keeper:
         self._deaths: list[Death] = []
         self._died: list[Death] = []
         self._last_rank = LastRank(spec.launcher[0]) if spec.ends_launcher else None
-        self._relaunch_wait = RelaunchWait(spec.supervisor)
+        self._relaunch_wait = RelaunchWait(spec.supervisor, spec.attempt)
         self._access: EtcdAccess | None = None
 
     def run(self) -> None:

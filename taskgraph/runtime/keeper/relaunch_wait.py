@@ -13,12 +13,14 @@ import math
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 from taskgraph.backends import slurm
-from taskgraph.backends.processes import Process, alive
+from taskgraph.backends.processes import Process, alive, all_processes, environment_of
 from taskgraph.backends.slurm import BatchState
 from taskgraph.errors import UsageError
 from taskgraph.protocol.keeper_phases import HOLD_S
+from taskgraph.runtime.host.supervised import SupervisedAttempt
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +39,8 @@ class RelaunchWait:
     ----------
     supervisor
         The process of the supervisor, if it runs on this machine. Otherwise the agent of the pod stands for it.
+    attempt
+        The attempt of this keeper. A process of a later one shows that the supervisor lives, wherever that runs.
     batch_state
         Returns the state of the allocation in which this process was started, given the environment.
     requeue
@@ -46,16 +50,19 @@ class RelaunchWait:
     def __init__(
         self,
         supervisor: Process | None,
+        attempt: SupervisedAttempt | None = None,
         *,
         batch_state: Callable[[Mapping[str, str]], BatchState] = slurm.batch_state,
         requeue: Callable[[Mapping[str, str]], bool] = slurm.requeue_deserted,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._supervisor = supervisor or _agent(os.environ)
+        self._attempt = attempt
         self._batch_state = batch_state
         self._requeue = requeue
         self._clock = clock
-        self._queried_at = -math.inf
+        self._queried_at = self._began = -math.inf
+        self._awaited_s = 0.0  # until a later attempt was last seen
         self._state = BatchState.RUNS
 
     @property
@@ -63,7 +70,7 @@ class RelaunchWait:
         """The longest time to hold, in seconds."""
         if self._supervisor is not None:
             return math.inf
-        return _SLURM_HOLD_S if slurm.in_batch_job(os.environ) else HOLD_S
+        return self._awaited_s + (_SLURM_HOLD_S if slurm.in_batch_job(os.environ) else HOLD_S)
 
     def is_expected(self) -> bool:
         """Return True if another attempt may come."""
@@ -71,7 +78,9 @@ class RelaunchWait:
             return alive(self._supervisor)
         now = self._clock()
         if self._state is BatchState.RUNS and now - self._queried_at >= _QUERY_S:
-            self._queried_at = now
+            self._queried_at, self._began = now, now if self._began == -math.inf else self._began
+            if self._attempt is not None and _has_successor(self._attempt):
+                self._awaited_s = now - self._began
             self._state = self._batch_state(os.environ)
         return self._state is BatchState.RUNS
 
@@ -85,6 +94,16 @@ class RelaunchWait:
             else:
                 refused = "the job is not requeued: --requeue was not given, or another host has requeued it"
                 log.info("%s", "the job is requeued" if queued else refused)
+
+
+def _has_successor(attempt: SupervisedAttempt) -> bool:
+    """Return whether a later attempt has a process on this machine, as in the code before its loop."""
+    for process in all_processes():
+        with suppress(OSError, UsageError):  # it belongs to another user, or has just ended
+            other = SupervisedAttempt.of(environment_of(process).get("TASKGRAPH_SUPERVISED"))
+            if other is not None and other.supervisor_id == attempt.supervisor_id and other.number > attempt.number:
+                return True
+    return False
 
 
 def _agent(environ: Mapping[str, str]) -> Process | None:

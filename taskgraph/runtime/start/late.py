@@ -10,10 +10,9 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
 from taskgraph.backends.launcher import detect, launchers, rank_in
-from taskgraph.backends.processes import Process, children
+from taskgraph.backends.processes import Process, children, environment_of
 from taskgraph.record.words import several
 from taskgraph.runtime.host.start_cleanup import starting_ranks
 from taskgraph.runtime.host.user_directory import shared_memory
@@ -48,8 +47,7 @@ def _ranks_of(processes: Iterable[Process]) -> set[int]:
     found = set()
     for process in processes:
         with suppress(OSError):  # it has just ended
-            items = os.fsdecode(Path(f"/proc/{process.pid}/environ").read_bytes()).split("\0")
-            found.add(rank_in(dict(item.partition("=")[::2] for item in items)))
+            found.add(rank_in(environment_of(process)))
     return {rank for rank in found if rank is not None}
 
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, fields
+from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from taskgraph.backends.launcher import detect, survives
@@ -70,7 +71,7 @@ class StartFailed(TaskgraphError):
         self.rank = rank
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Site:
     """The position of this rank among the ranks, hosts and machines of the job.
 
@@ -108,7 +109,7 @@ class Site:
         """The position of this host among all hosts, ordered by their first ranks."""
         return list(dict.fromkeys(self.hosts)).index(self.host)
 
-    @property
+    @cached_property
     def local(self) -> tuple[Rank, ...]:
         """The ranks of this host."""
         return tuple(rank for rank, host in enumerate(self.hosts) if host == self.host)

@@ -109,6 +109,22 @@ def test_keep_takes_the_view_that_a_property_returns(tmp_path):
     assert stopped_and_resumed(write(tmp_path, source))[1].stdout == "[10. 10. 10. 10.]\n"
 
 
+def test_a_checkpoint_from_before_an_adapter_resumes_without_what_is_scratch_now(tmp_path):
+    source = """
+        class Topology:
+            def __init__(self):
+                self.chains = [{"atoms": [1, 2]}]
+        if os.path.exists("saved"):
+            tg.register(Topology, scratch=True)
+        topology, total = Topology(), 0
+        for step in tg.steps(5):
+            stop_at(2, step)
+            total += len(topology.chains)
+        say(total)
+    """
+    assert stopped_and_resumed(write(tmp_path, source))[1].stdout == "5\n"
+
+
 def test_an_unknown_object_is_refused_with_the_way_to_teach_it():
     with pytest.raises(tg.UsageError, match=r'tg.register\("builtins.dict", protect=protect\)'):
         tg.protect({})
