@@ -93,6 +93,7 @@ def rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epo
         catalog = CheckpointCatalog(
             store, config, name.run, ResumePoint(decision=decision, run=name.run, origin=origin)
         )
+        catalog.is_after_error = True  # it displaces no other
         sizes = store.sizes(name)
         history = {**dict(decision.earlier), name.generation: name.boundary}
         catalog.complete(name, history, tuple(sizes[task] for task in range(config.num_tasks)))
