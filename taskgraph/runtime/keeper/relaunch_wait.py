@@ -18,6 +18,7 @@ from contextlib import suppress
 from taskgraph.backends import slurm
 from taskgraph.backends.processes import Process, alive, all_processes, environment_of
 from taskgraph.backends.slurm import BatchState
+from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
 from taskgraph.protocol.keeper_phases import HOLD_S
 from taskgraph.runtime.host.supervised import SupervisedAttempt
@@ -100,7 +101,7 @@ def _has_successor(attempt: SupervisedAttempt) -> bool:
     """Return whether a later attempt has a process on this machine, as in the code before its loop."""
     for process in all_processes():
         with suppress(OSError, UsageError):  # it belongs to another user, or has just ended
-            other = SupervisedAttempt.of(environment_of(process).get("TASKGRAPH_SUPERVISED"))
+            other = SupervisedAttempt.of(from_environment("supervised", environment_of(process)))
             if other is not None and other.supervisor_id == attempt.supervisor_id and other.number > attempt.number:
                 return True
     return False
