@@ -12,7 +12,6 @@ from taskgraph.protocol.ending import STOPPED_EARLY
 _OF_LIBRARY = "a step changes a variable or an option of a library"
 NOT_KEPT = {path.stem: _OF_LIBRARY for path in PROGRAMS if path.parent.name == "within_libraries"} | {
     "sets_options_of_libraries": _OF_LIBRARY,
-    "precision_of_mpmath": _OF_LIBRARY,
     "sets": "a step changes os.environ",
     "a_model_without_shapes_and_a_new_optimizer": "the first optimizer of the process is made in a step",
 }
