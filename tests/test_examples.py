@@ -19,6 +19,7 @@ EXAMPLES = ROOT / "examples"
 PROGRAMS = ROOT / "tests" / "programs"
 
 LOOPS = ["als", "digits", "heat", "kmeans", "wordcount"]
+GRAPHS = ["factorize", "pipeline"]
 
 
 def in_one_process(script: Path, *arguments: object) -> str:
@@ -46,7 +47,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, "train", "regression"}
+    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, "train", "regression"}
 
 
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
@@ -94,6 +95,22 @@ def test_the_first_program_gives_the_same_weights_on_four_ranks_and_in_one_proce
     alone = in_one_process(PROGRAMS / "logreg.py")
     assert len(re.findall(r"\d\.\d+", alone)) == 64
     assert under_mpirun(PROGRAMS / "logreg.py", ranks=4) == alone
+
+
+def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
+    """Run a graph on four ranks that `mpirun` starts, with a fault from which it recovers in place."""
+    env = {f"TASKGRAPH_{name.upper()}": value for name, value in {"faults": fault, **options}.items()}
+    done = mpirun.run(script, ranks=4, ulfm=True, env=env | {"OMP_NUM_THREADS": "1"}, timeout_s=240)
+    assert (done.status, "takes over" in done.stderr) == (0, True), done
+    return done
+
+
+@pytest.mark.parametrize("name", GRAPHS)
+def test_a_graph_agrees_with_scikit_learn_and_has_the_same_bits_after_the_loss_of_a_host(mpirun, name):
+    script = EXAMPLES / f"{name}.py"
+    undisturbed = in_one_process(script)
+    assert re.fullmatch(rf"{name}: .+ checksum [0-9a-f]{{8}}\n", undisturbed)
+    assert killed(mpirun, script, "kill-host host=0 epoch=100 phase=send", ranks_per_host="2").stdout == undisturbed
 
 
 def test_the_programs_in_the_readme_print_what_the_readme_says(tmp_path):
