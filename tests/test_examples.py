@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import subprocess
@@ -13,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from taskgraph.testing import spmd
+from tests import scripts
+from tests.pages import blocks
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
@@ -113,20 +116,45 @@ def test_a_graph_agrees_with_scikit_learn_and_has_the_same_bits_after_the_loss_o
     assert killed(mpirun, script, "kill-host host=0 epoch=100 phase=send", ranks_per_host="2").stdout == undisturbed
 
 
-def test_the_programs_in_the_readme_print_what_the_readme_says(tmp_path):
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    programs = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[1:]  # the first is in loop/steps
-    runs = re.findall(r"\$ (mpirun .*?)\n(.*?)\n```", readme, re.DOTALL)
-    assert len(programs) == len(runs) == 1
-    for program, (command, printed) in zip(programs, runs, strict=True):
-        script = tmp_path / command.split()[-1]
-        script.write_text(program, encoding="utf-8")
-        ranks = int(command.split("-n ")[1].split()[0])
-        *warnings, result = printed.splitlines()
-        assert in_one_process(script).strip() == result
-        done = spmd.run(script, ranks=ranks, timeout_s=120, ulfm="--with-ft ulfm" in command)
-        assert done.stdout.strip() == result
-        for warning in warnings:
-            begins, _, line = warning.partition(": ")
-            assert done.stderr.count(begins) == 1
-            assert line == f"mpirun --with-ft ulfm -n {ranks} python {script.name}"
+def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
+    """Save a program of the README. Return it, the fault of the run that follows it there, and what that prints."""
+    found = blocks(ROOT / "README.md")
+    (at,) = [at for at, block in enumerate(found) if block.language == "console" and f" {name}\n" in block.code]
+    command, *lines = found[at].code.splitlines()
+    launcher = {"relax.py": "taskgraph run -n 2", "ring.py": "mpirun --with-ft ulfm -n 4 python"}[name]
+    fault = re.fullmatch(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher} {name}', command)[1]
+    (directory / name).write_text(found[at - 1].code, encoding="utf-8")
+    return directory / name, fault, [line for line in lines if not line.startswith("taskgraph: ")]
+
+
+def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_shows(tmp_path):
+    script, fault, shown = from_readme("relax.py", tmp_path)
+    shares_cores = {"OMPI_MCA_mpi_yield_when_idle": "1", "OMP_NUM_THREADS": "1"}  # with the tests beside this one
+    done = scripts.run(script, ranks=2, faults=fault, env=shares_cores)
+    printed = done.stdout.splitlines()
+    assert (done.status, list(dict.fromkeys(printed))) == (0, shown), done  # the steps since a snapshot print twice
+    assert printed.count(shown[0]) == 1
+    assert re.search("goes on at step [1-9]", done.stderr), done
+
+
+def test_the_demo_runs_the_script_of_the_readme(tmp_path):
+    script, _, _ = from_readme("relax.py", tmp_path)
+    shown, example = (ast.parse(path.read_text(encoding="utf-8")) for path in (script, EXAMPLES / "steps" / "relax.py"))
+    assert list(map(ast.dump, shown.body)) == list(map(ast.dump, example.body[1:]))
+
+
+def test_the_graph_of_the_readme_survives_its_kill_and_prints_what_the_readme_shows(mpirun, tmp_path):
+    script, fault, shown = from_readme("ring.py", tmp_path)
+    assert in_one_process(script).splitlines() == killed(mpirun, script, fault).stdout.splitlines() == shown
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_demo_shows_both_kinds_of_recovery():
+    plain = {name: value for name, value in os.environ.items() if not name.startswith(("TASKGRAPH_", "MAKE"))}
+    command = ["make", "--assume-old=build", "demo"]
+    done = subprocess.run(command, cwd=ROOT, env=plain, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stderr
+    undisturbed, recovered = re.findall(r"^factorize: .*", done.stdout, re.MULTILINE)
+    assert recovered == undisturbed
+    assert re.search("takes over.*goes on at step [1-9]", done.stderr, re.DOTALL), done.stderr

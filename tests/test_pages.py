@@ -1,19 +1,22 @@
-"""Each block of Python in the manual runs, and the manual has each page, example and public name."""
+"""Each block of Python in the manual runs, and the manual has each page, example, public name and command."""
 
 from __future__ import annotations
 
 import ast
 import doctest
+import inspect
 import os
 import re
 import subprocess
 import sys
 import textwrap
 
+import click
 import pytest
 import yaml
 
 import taskgraph as tg
+from taskgraph.cli.main import main
 from taskgraph.testing import mpirun
 from tests.pages import PAGES, ROOT, Block, blocks
 
@@ -104,18 +107,6 @@ model = torch.nn.Linear(2, 2)
 BLOCK
 assert (saved.step, model.bias.tolist(), saved[3]["solver.fields['rho']"].tolist()) == (3, [2, 2], [9, 9])
 """,
-    "contract.md: spent = 0.0": """
-def timed(comm, n=10**9, limit=0.001):
-    BLOCK
-    return spent
-assert tg.run(timed, tasks=2) > 0.001
-""",
-    'from-mpi4py.md: steps = comm.steps(n) if hasattr(comm, "steps") else range(n)': """
-def last(comm, n=5):
-    BLOCK
-    return step
-assert tg.run(last, tasks=2) == last(object()) == 4
-""",
     "graphs.md: def set_epoch(self, ctx, epoch):": """
 loss = 0.5
 class Fragment(tg.Task):
@@ -132,6 +123,20 @@ assert job.start() == 0
 assert np.load("weights-2.npy").tolist() == [1, 1]
 """,
     "libraries.md: tg.register(Solver, save=Solver.get_state, restore=Solver.set_state)": SOLVER,
+    "libraries.md: def protect(solver, steps):": """
+class Solver:
+    def __init__(self):
+        self.time, self.callbacks = 0, []
+    def solve(self, end):
+        while self.time < end:
+            self.time += 1
+            for callback in self.callbacks:
+                callback()
+BLOCK
+solver = tg.protect(Solver(), name="solver", checkpoint="saved")
+solver.solve(100)
+assert (solver.time, solver.callbacks) == (100, [])
+""",
     "libraries.md: def adapt():": """
 import pathlib
 pathlib.Path("mysolver.py").write_text('''
@@ -163,7 +168,7 @@ def relax(comm):
     return tuple(grid.dims)
 assert tg.run(relax, tasks=4) == (2, 2)
 """,
-    "loops.md: def test_fit_survives():": FIT
+    "faults.md: def test_fit_survives():": FIT
     + """
 BLOCK
 if __name__ == "__main__":
@@ -250,13 +255,67 @@ def test_the_table_in_the_readme_has_every_page():
 
 def test_the_page_of_examples_has_every_example():
     scripts = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/steps/*.py")]
-    shown = re.findall(r"literalinclude} \.\./(\S+)", text_of("docs/examples.md"))
+    shown = re.findall(r"\]\(\.\./(examples/\S+\.py)\)", text_of("docs/examples.md"))
     assert sorted(shown) == sorted(str(script.relative_to(ROOT)) for script in scripts)
 
 
 def test_the_reference_has_every_public_name():
     documented = set(re.findall(r"\.\. auto\w+:: taskgraph\.(\w+)", text_of("docs/api.md")))
     assert set(tg.__all__) - documented == {"__version__"}
+
+
+def entries_of(page):
+    """Return the items of the lists that a reader of the repository sees."""
+    return re.findall(r"^- (.*(?:\n  .*)*)", text_of(page).partition("<!-- site")[0], re.MULTILINE)
+
+
+def test_the_reference_has_each_name_with_its_parameters_and_members_without_sphinx():
+    entries = [re.fullmatch(r"`tg\.(\w+)(?:\((.*?)\))?`(.*)", entry, re.DOTALL) for entry in entries_of("docs/api.md")]
+    assert sorted([*(entry[1] for entry in entries), "__version__"]) == sorted(tg.__all__)
+    for name, shown, text in (entry.groups() for entry in entries):
+        public = getattr(tg, name)
+        if shown is None:
+            source = inspect.getsource(public)
+            members = set(re.findall(r"`(\w+)`", text)) - {"comm"}
+            assert not [one for one in members if not hasattr(public, one) and f"self.{one}" not in source], name
+            continue
+        parameters = inspect.signature(public).parameters
+        stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+        expected = [stars.get(one.kind, "") + one.name for one in parameters.values()]
+        if name == "Job":  # it spells out the most common options
+            expected = [*expected[:2], expected[-1]]
+        assert shown.split(", ") == expected
+
+
+def commands_of(command, words=("taskgraph",)):
+    """Yield each command that a user types, with the name of each of its options."""
+    if isinstance(command, click.Group):
+        for name, part in command.commands.items():
+            if not part.hidden:
+                yield from commands_of(part, (*words, name))
+        return
+    options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
+    names = [name for one in options for name in ("--output" if "-o" in one.opts else one.opts[0], *one.secondary_opts)]
+    yield " ".join(words), sorted(names)
+
+
+def test_the_reference_has_each_command_with_its_options_without_sphinx():
+    shown = {
+        command: sorted(re.findall(r"`(-[-\w]+)`", entry.partition("Options:")[2]))
+        for entry in entries_of("docs/commands.md")
+        for command in re.findall(r"`(taskgraph(?: [a-z]+)+)", entry)
+    }
+    assert shown == dict(commands_of(main))
+
+
+def test_each_message_on_the_page_is_in_the_source():
+    trees = (ast.parse(path.read_text(encoding="utf-8")) for path in ROOT.glob("taskgraph/**/*.py"))
+    nodes = [node for tree in trees for node in ast.walk(tree)]
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    source = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    quoted = re.findall(r"`(.+?)`", " ".join(re.findall(r"^\| (.*?) \|", text_of("docs/messages.md"), re.MULTILINE)))
+    assert len(quoted) > 30
+    assert not [part for part in quoted if part not in source]
 
 
 def test_the_citation_is_of_this_version():

@@ -2,6 +2,7 @@
 
 - The README is the home page, and its table under "Documentation" is the navigation.
 - What only Sphinx understands stands in a comment that begins with ``<!-- site``. Other readers do not show it.
+- The page of examples ends with the source of each program that it links to.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from sphinx.application import Sphinx
 _FOR_THE_SITE = re.compile(r"^<!-- site\n(.*?)^-->$", re.MULTILINE | re.DOTALL)
 _ROW = re.compile(r"^\|([^|]*)\|([^|]*\][^|]*)\|", re.MULTILINE)
 _LINK = re.compile(r"\[([^]]+)\]\(([^)]+)\.md\)")
+_EXAMPLE = re.compile(r"\]\((\.\./examples/\S+\.py)\)")
 
 
 def navigation(readme: str) -> dict[str, list[tuple[str, str]]]:
@@ -32,10 +34,17 @@ def _toctree(part: str, pages: list[tuple[str, str]]) -> str:
     return f"\n```{{toctree}}\n:hidden:\n:caption: {part}\n\n{entries}```\n"
 
 
+def _listing(path: str) -> str:
+    include = f"```{{literalinclude}} {path}\n:language: python\n```"
+    return f"\n<details><summary>{Path(path).name}</summary>\n\n{include}\n\n</details>\n"
+
+
 def _prepare(app: Sphinx, page: str, source: list[str]) -> None:
     source[0] = _FOR_THE_SITE.sub(r"\1", source[0])
     if page == app.config.root_doc:
         source[0] += "".join(_toctree(part, pages) for part, pages in navigation(source[0]).items())
+    if page == "docs/examples":
+        source[0] += "\n## The programs\n" + "".join(map(_listing, _EXAMPLE.findall(source[0])))
 
 
 def _add_index(app: Sphinx, error: Exception | None) -> None:

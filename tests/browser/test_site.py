@@ -26,6 +26,13 @@ def test_the_reference_has_each_public_name_and_command(visit):
     assert not [name for name in main.commands if f"taskgraph {name} [OPTIONS]" not in usages]
 
 
+def test_the_page_of_examples_shows_each_program(visit):
+    shown = visit(SITE / "docs" / "examples.html", SITE).locator("article details:has(pre) summary").all_inner_texts()
+    assert sorted(shown) == sorted(
+        path.name for path in [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/steps/*.py")]
+    )
+
+
 def test_the_search_finds_a_page(visit):
     page = visit(SITE / "index.html", SITE)
     page.locator("input.sidebar-search").fill("torchft")

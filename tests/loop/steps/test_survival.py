@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -220,12 +219,3 @@ def test_a_death_within_the_engine_is_survived(tmp_path, phase):
     done = run(write(tmp_path, SUMS), faults=f"kill rank=1 {step or 'step=11'} phase={phase}")
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert "fault injected" in done.stderr
-
-
-def test_the_first_program_of_the_readme_prints_what_it_shows(tmp_path):
-    page = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
-    program, shown = (re.search(f"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("python", "console"))
-    (tmp_path / "relax.py").write_text(program)
-    done = run(tmp_path / "relax.py", ranks=4, faults="kill rank=2 step=5000")
-    assert done.stdout == shown.splitlines(keepends=True)[-1], done
-    assert re.search("goes on at step [1-9]", done.stderr), done
