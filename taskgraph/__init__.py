@@ -22,7 +22,7 @@ from taskgraph.program.task import Task
 from taskgraph.runtime.checkpoints.loading import load_checkpoint
 
 if TYPE_CHECKING:
-    from taskgraph import testing
+    from taskgraph import adapters, testing
     from taskgraph.loop.run.api import run
     from taskgraph.loop.run.comm.communicator import Comm
 
@@ -41,6 +41,7 @@ __all__ = [
     "TaskgraphError",
     "UsageError",
     "__version__",
+    "adapters",
     "load_checkpoint",
     "on_commit",
     "protect",
@@ -56,7 +57,12 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-_LOADED_ON_USE = {"Comm": "loop.run.comm.communicator", "run": "loop.run.api", "testing": "testing"}
+_LOADED_ON_USE = {
+    "Comm": "loop.run.comm.communicator",
+    "run": "loop.run.api",
+    "testing": "testing",
+    "adapters": "adapters",
+}
 """The module of each name that a program with `steps` does not need. Each file costs time on each rank."""
 
 if not TYPE_CHECKING:  # a type checker would accept every name
@@ -65,7 +71,7 @@ if not TYPE_CHECKING:  # a type checker would accept every name
         if name not in _LOADED_ON_USE:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = importlib.import_module(f"{__name__}.{_LOADED_ON_USE[name]}")
-        return globals().setdefault(name, module if name == "testing" else getattr(module, name))
+        return globals().setdefault(name, module if _LOADED_ON_USE[name] == name else getattr(module, name))
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})

@@ -23,6 +23,7 @@ PUBLIC = {
     "TaskgraphError",
     "UsageError",
     "__version__",
+    "adapters",
     "load_checkpoint",
     "on_commit",
     "protect",

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+import taskgraph
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "taskgraph"
 
@@ -27,7 +29,7 @@ LAYERS = (
     ("console",),
     ("job",),
     ("loop",),
-    ("testing", "doctor", "report"),
+    ("adapters", "testing", "doctor", "report"),
     ("cli", "__main__"),
 )
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
@@ -201,10 +203,28 @@ def test_no_module_imports_an_adapter():
         return module.partition(".adapters.")[2].partition(".")[0]
 
     def shared(module: str) -> tuple[str, ...]:
-        return ("_hooks", "_replay") if adapter(module) else ()
+        return ("_replay",) if adapter(module) else ()
 
     pairs = [(module, one) for module, others in imports().items() for one in others]
     assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module), *shared(module))]
+
+
+# These are part of how a snapshot is made: they store memory, or replace how the search looks into an object.
+WITHIN_THE_CORE = {
+    *("torch", "torchdata", "cupy", "jax", "keras", "numba", "pandas", "pint", "matplotlib", "mpi4py", "tqdm"),
+    *("gzip", "bz2", "lzma", "__init__"),
+}
+
+
+def test_all_other_adapters_use_only_what_is_public():
+    public = {*taskgraph.__all__, *taskgraph.adapters.__all__}
+    private = {
+        path.stem
+        for path in (PACKAGE / "loop" / "adapters").glob("*.py")
+        for module, name in named(path)
+        if module.startswith("taskgraph") and not module.endswith("._replay") and name not in public
+    }
+    assert private == WITHIN_THE_CORE - {"torch"}
 
 
 def test_each_library_on_the_page_has_an_adapter():

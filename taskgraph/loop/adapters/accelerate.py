@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt
+from taskgraph.loop.state.for_adapters import declare
 
 
 def _lacks_position(loader: Any) -> str | None:
     return None if loader.use_stateful_dataloader else "it has a state_dict only with use_stateful_dataloader=True"
 
 
-adapt("accelerate.data_loader.DataLoaderAdapter", Adapter(lacks_position=_lacks_position))
+declare("accelerate.data_loader.DataLoaderAdapter", lacks_position=_lacks_position)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from taskgraph.loop.adapters._hooks import require, wrap
+from taskgraph.loop.state.for_adapters import require, wrap
 from taskgraph.loop.state.register import Marker, register
 
 

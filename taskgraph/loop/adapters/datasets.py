@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt
+from taskgraph.loop.state.for_adapters import declare, require
 
 
 def _has_buffer(examples: Any) -> bool:
@@ -13,7 +13,8 @@ def _has_buffer(examples: Any) -> bool:
 
 
 def _lacks_position(stream: Any) -> str | None:
+    require("datasets 5.0", stream, "_ex_iterable")
     return "the state_dict of a shuffled stream lacks its buffer" if _has_buffer(stream._ex_iterable) else None
 
 
-adapt("datasets.iterable_dataset.IterableDataset", Adapter(lacks_position=_lacks_position))
+declare("datasets.iterable_dataset.IterableDataset", lacks_position=_lacks_position)

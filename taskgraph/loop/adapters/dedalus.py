@@ -8,7 +8,7 @@ from __future__ import annotations
 import collections
 from typing import Any
 
-from taskgraph.loop.adapters._hooks import require
+from taskgraph.loop.state.for_adapters import require
 from taskgraph.loop.state.register import register
 
 _HISTORY = "MX", "LX", "F"

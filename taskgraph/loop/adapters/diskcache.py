@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.origin import WITH_OWN_FILES
+from taskgraph.loop.state.for_adapters import declare_package
 
-WITH_OWN_FILES.add("diskcache")
+declare_package("diskcache", has_own_files=True)

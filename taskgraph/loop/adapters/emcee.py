@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from taskgraph.loop.adapters._hooks import wrap
+from taskgraph.loop.state.for_adapters import wrap
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _OF_THE_START = "log_prob0", "rstate0", "blobs0"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from taskgraph.loop.adapters._hooks import require
+from taskgraph.loop.state.for_adapters import require
 from taskgraph.loop.state.register import register
 
 _Variable = sys.modules["fipy"].Variable

@@ -1,4 +1,4 @@
-"""h5py: `taskgraph.run` refuses an open file. With `taskgraph.steps` a boundary flushes it, and a resume reopens it."""
+"""h5py, for `taskgraph.steps`: a boundary flushes each open file, and a resume reopens it."""
 
 from __future__ import annotations
 
@@ -7,15 +7,9 @@ import os
 from contextlib import suppress
 from typing import Any
 
-from taskgraph.loop.state.adapter import USE_STEPS, Adapter, OpenFile, adapt, adapt_for_steps, instances_of, libraries
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.adapter import OpenFile, instances_of
+from taskgraph.loop.state.for_adapters import declare, register_files
 from taskgraph.loop.state.origin import imported
-
-_OPEN = "an open HDF5 file, or a part of one: open the file within each step"
-
-
-def _why_not(value: Any) -> str:
-    return f"{_OPEN}. {USE_STEPS}" if value and value.file.driver == "mpio" else _OPEN
 
 
 def _is_open_file(cls: type) -> bool:
@@ -90,9 +84,6 @@ def _open_files() -> list[OpenFile]:
     return [OpenFile(path, one.flush, close=one.close, reopen=one.reopen) for path, one in on_disk.items()]
 
 
-adapt(_is_open_file, Adapter(refuse=_why_not))
-adapt_for_steps(_is_open_file, HANDLE)
-adapt_for_steps("h5py.AttributeManager", HANDLE)
-libraries.open_files.append(_open_files)
-libraries.of_process.add("h5py")
-libraries.with_own_communicators.append("set_fapl_mpio")
+declare(_is_open_file, handle=True)
+declare("h5py.AttributeManager", handle=True)
+register_files(_open_files)

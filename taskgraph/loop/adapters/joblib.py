@@ -1,9 +1,7 @@
-"""joblib: its pools and its cache on disk belong to the process."""
+"""joblib: its cache on disk belongs to the process."""
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import libraries
-from taskgraph.loop.state.origin import WITH_OWN_FILES
+from taskgraph.loop.state.for_adapters import declare_package
 
-libraries.of_process.add("joblib")
-WITH_OWN_FILES.add("joblib._store_backends")
+declare_package("joblib._store_backends", has_own_files=True)

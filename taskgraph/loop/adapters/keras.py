@@ -9,8 +9,12 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import require, wrap, wrapped
 from taskgraph.loop.state import random_state
+from taskgraph.loop.state.for_adapters import (
+    require,
+    wrap,
+    wrapped,
+)
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _keras = sys.modules["keras"]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import adapt_for_steps
-from taskgraph.loop.state.gaps import Gap, note_gap
-from taskgraph.loop.state.register import in_place
+from taskgraph.loop.state.for_adapters import not_protected
+from taskgraph.loop.state.register import register
 
 _REMEDY = """\
 Before the loop, write
@@ -20,7 +19,7 @@ Before the loop, write
 
 
 def _say_so(_: Any) -> None:
-    note_gap(Gap("the instance of LAMMPS", "an object of class lammps.lammps, which taskgraph cannot save", _REMEDY))
+    not_protected("the instance of LAMMPS", "an object of class lammps.lammps, which taskgraph cannot save", _REMEDY)
 
 
-adapt_for_steps("lammps.lammps", in_place("lammps.lammps", _say_so, lambda instance, state: None))
+register("lammps.lammps", save=_say_so, restore=lambda instance, state: None, steps_only=True)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import Adapter, adapt
-from taskgraph.loop.state.attributes import attributes_of
+from taskgraph.loop.state.for_adapters import declare
 
 
 def _refuse(value: object) -> str | None:
-    if "train_set" not in attributes_of(value):
+    if "train_set" not in getattr(value, "__dict__", ()):
         return None
     return "a booster, whose copies cannot be trained on: use lightgbm.train(..., init_model=booster)"
 
 
-adapt(lambda cls: cls.__module__ == "lightgbm.basic", Adapter(refuse=_refuse))
+declare(lambda cls: cls.__module__ == "lightgbm.basic", refuse=_refuse)

@@ -11,7 +11,11 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import require, wrap, wrapped
+from taskgraph.loop.state.for_adapters import (
+    require,
+    wrap,
+    wrapped,
+)
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _TESTED = "Lightning 2.6"

@@ -6,7 +6,7 @@ import lzma
 from typing import Any
 
 from taskgraph.loop.state.compressed import begin_stream, keep_compressed
-from taskgraph.loop.state.gaps import Gap, note_gap
+from taskgraph.loop.state.for_adapters import not_protected
 from taskgraph.loop.state.origin import own_work
 
 _XZ = b"\xfd7zXZ\0"
@@ -18,7 +18,7 @@ def _finish(file: Any, path: str) -> None:
         file._fp.flush()
         with own_work(), open(path, "rb") as written:
             if written.read(len(_XZ)) != _XZ:
-                note_gap(Gap(path, "open across steps in a format of lzma that cannot be continued", "Use FORMAT_XZ"))
+                not_protected(path, "open across steps in a format of lzma that cannot be continued", "Use FORMAT_XZ")
                 file._stream_began_at = None
                 return
     if vars(file).get("_stream_began_at", 0) is not None:

@@ -1,4 +1,4 @@
-"""matplotlib: each task has its own figures of pyplot, options and color maps."""
+"""matplotlib: the figures of pyplot are state."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from taskgraph.loop.state.adapter import Adapter, adapt, libraries, within
-from taskgraph.loop.state.kinds import DICT
-from taskgraph.loop.state.origin import WITH_OWN_FILES, imported
+from taskgraph.loop.state.for_adapters import declare_package
+from taskgraph.loop.state.origin import imported
 
 
 class _Figures:
@@ -39,7 +39,4 @@ class _Figures:
 adapt(within("matplotlib"), Adapter(is_whole=True))
 
 libraries.holdings["figures of pyplot"] = _Figures()
-libraries.settings["matplotlib"] = lambda module: ("matplotlib.rcParams", module.rcParams, DICT)
-libraries.settings["matplotlib.cm"] = lambda module: ("matplotlib.colormaps", module._colormaps._cmaps, DICT)
-libraries.of_process |= {"matplotlib", "mpl_toolkits"}
-WITH_OWN_FILES.add("matplotlib")
+declare_package("matplotlib", has_own_files=True)

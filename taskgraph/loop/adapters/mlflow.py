@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from taskgraph.loop.state.adapter import adapt_for_steps, libraries
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.for_adapters import declare, register_tracker
 from taskgraph.loop.state.origin import imported
 
 
@@ -55,6 +54,6 @@ def _leave_out_repeats(store: Any, run: str) -> None:
     store.log_metric, store.log_batch = log_new_metric, log_new_batch
 
 
-adapt_for_steps("mlflow.tracking.fluent.ActiveRun", HANDLE)
-adapt_for_steps("mlflow.tracking.client.MlflowClient", HANDLE)
-libraries.trackers["mlflow"] = _ActiveRun()
+declare("mlflow.tracking.fluent.ActiveRun", handle=True)
+declare("mlflow.tracking.client.MlflowClient", handle=True)
+register_tracker("mlflow", _ActiveRun())

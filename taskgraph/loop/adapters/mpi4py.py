@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from taskgraph.loop.state.adapter import Adapter, adapt_for_steps
+from taskgraph.loop.state.for_adapters import declare
 from taskgraph.loop.state.kind import Kind, Reduced
-from taskgraph.loop.state.kinds import HANDLE
 from taskgraph.loop.state.origin import imported
 from taskgraph.loop.state.pickling import CannotCopy
 
@@ -54,4 +54,4 @@ def _is_handle(cls: type) -> bool:
 
 adapt_for_steps("mpi4py.MPI.Request", Adapter(_Request(), reduce=_reduce_request, is_given=True))
 adapt_for_steps("mpi4py.MPI.File", Adapter(_File(), is_given=True))
-adapt_for_steps(_is_handle, HANDLE)
+declare(_is_handle, handle=True)

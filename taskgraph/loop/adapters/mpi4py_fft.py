@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from taskgraph.loop.state.adapter import adapt_for_steps, within
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.adapter import within
+from taskgraph.loop.state.for_adapters import declare
 
-adapt_for_steps(lambda cls: within("mpi4py_fft")(cls) and not issubclass(cls, np.ndarray), HANDLE)
+declare(lambda cls: within("mpi4py_fft")(cls) and not issubclass(cls, np.ndarray), handle=True)

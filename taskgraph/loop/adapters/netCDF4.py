@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from taskgraph.loop.state.adapter import OpenFile, adapt_for_steps, libraries
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.adapter import OpenFile
+from taskgraph.loop.state.for_adapters import declare, register_files, require
 from taskgraph.loop.state.origin import imported
 
 _PARTS = "dimensions", "variables", "groups"
@@ -69,6 +69,7 @@ def _take_ids(old: Any, new: Any) -> None:
 
 def _open_files() -> Iterator[OpenFile]:
     dataset = imported("netCDF4.Dataset")
+    require("netCDF4 1.7", dataset, "_grpid", "_isopen")
     found = [one for one in gc.get_objects() if issubclass(type(one), dataset) and one.parent is None and one.isopen()]
     for path, one in sorted(((one.filepath(), one) for one in found), key=lambda pair: pair[0]):
         if _is_writable(path):
@@ -77,5 +78,5 @@ def _open_files() -> Iterator[OpenFile]:
 
 
 for _name in ("Dataset", "Variable", "Dimension"):
-    adapt_for_steps(f"netCDF4.{_name}", HANDLE)
-libraries.open_files.append(_open_files)
+    declare(f"netCDF4.{_name}", handle=True)
+register_files(_open_files)

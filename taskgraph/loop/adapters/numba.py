@@ -5,8 +5,9 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries, option, within
-from taskgraph.loop.state.origin import WITH_OWN_FILES, imported
+from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.state.for_adapters import declare_package
+from taskgraph.loop.state.origin import imported
 
 _STATE = ctypes.c_ubyte * 2520
 """The memory of a generator, `rnd_state_t`."""
@@ -26,10 +27,6 @@ def _memory() -> dict[str, Any]:
     return {f"{name} of numba": _STATE.from_address(pointer) for name, pointer in _pointers().items()}
 
 
-adapt(within("numba"), Adapter(source=lambda function: getattr(function, "py_func", None)))
-
 libraries.seed_thread.append(_seed)
 libraries.of_thread.append(_memory)
-libraries.options["numba.set_num_threads"] = option("get_num_threads")
-libraries.of_process |= {"numba", "llvmlite"}
-WITH_OWN_FILES.add("numba")
+declare_package("numba", has_own_files=True)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import wrap
+from taskgraph.loop.state.for_adapters import wrap
 from taskgraph.loop.state.register import Marker, register
 
 _SETTINGS = "StepSize", "Temperature", "Friction", "ConstraintTolerance", "ErrorTolerance", "DrudeTemperature"

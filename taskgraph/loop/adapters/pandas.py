@@ -1,4 +1,4 @@
-"""pandas: tables, readers of tables in chunks, and options."""
+"""pandas: tables, and readers of tables in chunks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import numpy as np
 import xxhash
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries
+from taskgraph.loop.state.adapter import Adapter, adapt
+from taskgraph.loop.state.for_adapters import declare_package
 from taskgraph.loop.state.kind import Checked, Kind, Reduced
 from taskgraph.loop.state.kinds import OPAQUE
 
@@ -123,6 +124,4 @@ adapt("pandas.Series", _TABLE)
 adapt("pandas.Index", _INDEX)
 adapt("pandas.io.parsers.readers.TextFileReader", Adapter(_TableToRead()))
 
-libraries.settings["pandas._config.config"] = lambda config: ("the options of pandas", config._global_config)
-libraries.in_place.add("pandas")
-libraries.of_process.add("pandas")
+declare_package("pandas", restores_in_place=True)

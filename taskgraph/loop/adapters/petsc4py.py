@@ -6,9 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.loop.state.adapter import Adapter, adapt_for_steps, libraries
-from taskgraph.loop.state.kinds import HANDLE
-from taskgraph.loop.state.register import in_place
+from taskgraph.loop.state.for_adapters import declare
+from taskgraph.loop.state.register import register
 
 
 def _save_vector(vector: Any) -> dict[str, Any]:
@@ -50,14 +49,8 @@ def _restore_stepper(stepper: Any, state: dict[str, Any]) -> None:
         _restore_vector(stepper.getSolution(), state["solution"] if stepper.getSolution() else {})
 
 
-_ADAPTERS: dict[str, Adapter] = {
-    "Vec": in_place("PETSc.Vec", _save_vector, _restore_vector),
-    "Mat": in_place("PETSc.Mat", _save_matrix, _restore_matrix),
-    "TS": in_place("PETSc.TS", _save_stepper, _restore_stepper),
-    "Object": HANDLE,
-    "Comm": HANDLE,
-    "Options": HANDLE,
-}
-for _name, _adapter in _ADAPTERS.items():
-    adapt_for_steps(f"petsc4py.PETSc.{_name}", _adapter)
-libraries.with_own_communicators.append(r"petsc4py\.PETSc\.")
+register("petsc4py.PETSc.Vec", save=_save_vector, restore=_restore_vector, steps_only=True)
+register("petsc4py.PETSc.Mat", save=_save_matrix, restore=_restore_matrix, steps_only=True)
+register("petsc4py.PETSc.TS", save=_save_stepper, restore=_restore_stepper, steps_only=True)
+for _name in ("Object", "Comm", "Options"):
+    declare(f"petsc4py.PETSc.{_name}", handle=True)

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import require
+from taskgraph.loop.state.for_adapters import require
 from taskgraph.loop.state.register import register
 
 _library = sys.modules["rebound"].clibrebound

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries
-from taskgraph.loop.state.kinds import AS_IT_IS
+from taskgraph.loop.state.for_adapters import declare, declare_package
 
-adapt(lambda cls: str(cls.__module__).startswith("rich.progress"), Adapter(AS_IT_IS))
+declare(lambda cls: str(cls.__module__).startswith("rich.progress"), constant=True)
 
-libraries.bars.append(r"rich\.progress")
-libraries.of_process.add("rich")
+declare_package("rich.progress", shows_progress=True)

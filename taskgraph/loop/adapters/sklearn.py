@@ -1,13 +1,7 @@
-"""scikit-learn: each thread has its own options."""
+"""scikit-learn: its compiled objects are restored in place."""
 
 from __future__ import annotations
 
-from functools import partial
+from taskgraph.loop.state.for_adapters import declare_package
 
-from taskgraph.loop.state.adapter import libraries, option_by_keywords
-from taskgraph.loop.state.origin import imported
-
-libraries.for_new_thread.append(lambda: partial(imported("sklearn.set_config"), **imported("sklearn.get_config")()))
-libraries.options["sklearn.set_config"] = option_by_keywords("get_config")
-libraries.in_place.add("sklearn")
-libraries.of_process.add("sklearn")
+declare_package("sklearn", restores_in_place=True)

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import OpenFile, instances_of, libraries, mark_as_scratch
-from taskgraph.loop.state.gaps import Gap, note_gap
+from taskgraph.loop.state.adapter import OpenFile, instances_of
+from taskgraph.loop.state.for_adapters import not_protected, register_files
+from taskgraph.loop.state.register import scratch
 
 MOST_REFUSALS = 10
 """A job whose boundaries meet a transaction so often in a row is not protected."""
@@ -37,7 +38,7 @@ class _Database:
             return
         self._refusals += 1
         if self._refusals == MOST_REFUSALS:
-            note_gap(Gap(self.path, "in a transaction that lasts over many steps", "Commit at the end of each step"))
+            not_protected(self.path, "in a transaction that lasts over many steps", "Commit at the end of each step")
         raise UsageError(f"{self.path} is in a transaction: commit at the end of each step")
 
     def close(self) -> None:
@@ -47,7 +48,7 @@ class _Database:
                 if _ask(connection, "journal_mode") == [("wal",)]:
                     _ask(connection, "journal_mode = delete")
             if _ask(connection, "journal_mode") == [("wal",)]:
-                note_gap(Gap(self.path, "open in several connections with a write-ahead log", "Use only one"))
+                not_protected(self.path, "open in several connections with a write-ahead log", "Use only one")
 
     def reopen(self, path: str, _: object) -> None:
         for connection in self._open():
@@ -64,8 +65,8 @@ def _databases() -> list[OpenFile]:
     connections = [connection for one in found.values() for connection in one.connections]
     cursors = [one for one in instances_of(sqlite3.Cursor) if one.connection in connections] if found else []
     for one in (*connections, *cursors):
-        mark_as_scratch(one)
+        scratch(one)
     return [OpenFile(path, one.flush, False, one.close, one.reopen, needs_inode=True) for path, one in found.items()]
 
 
-libraries.open_files.append(_databases)
+register_files(_databases)

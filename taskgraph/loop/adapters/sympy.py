@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt
 from taskgraph.loop.state.attributes import attributes_of
-from taskgraph.loop.state.kind import Reduced
+from taskgraph.loop.state.for_adapters import declare
 from taskgraph.loop.state.origin import imported
 
 _CACHES = "_mhash", "_assumptions"
 
 
-def _reduce(value: Any, is_state: bool) -> Reduced | None:
+def _reduce(value: Any) -> tuple[Any, ...] | None:
     if not getattr(value, "_args", None):
         return None
     return _expression, (type(value), {name: one for name, one in attributes_of(value).items() if name not in _CACHES})
@@ -26,4 +25,4 @@ def _expression(cls: Any, attributes: Mapping[str, object]) -> object:
     return expression
 
 
-adapt("sympy.Basic", Adapter(reduce=_reduce))
+declare("sympy.Basic", reduce=_reduce)

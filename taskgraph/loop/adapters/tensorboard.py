@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from taskgraph.loop.state.adapter import OpenFile, adapt_for_steps, instances_of, libraries
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.adapter import OpenFile, instances_of
+from taskgraph.loop.state.for_adapters import declare, register_files, require
 from taskgraph.loop.state.origin import imported
 
 
@@ -27,9 +27,10 @@ def _go_on_in(writer: Any, path: str, _: object) -> None:
 def _event_files() -> Iterator[OpenFile]:
     cls = imported("tensorboard.summary.writer.event_file_writer.EventFileWriter")
     for writer in instances_of(cls) if cls is not None else ():
+        require("TensorBoard 2.21", writer, "_async_writer", "_file_name", "_general_file_writer")
         _flush(writer)
         yield OpenFile(writer._file_name, partial(_flush, writer), is_log=True, reopen=partial(_go_on_in, writer))
 
 
-adapt_for_steps("torch.utils.tensorboard.SummaryWriter", HANDLE)
-libraries.open_files.append(_event_files)
+declare("torch.utils.tensorboard.SummaryWriter", handle=True)
+register_files(_event_files)

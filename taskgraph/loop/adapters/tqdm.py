@@ -29,4 +29,3 @@ adapt(lambda cls: bool(re.match(_MODULES, str(cls.__module__))) and hasattr(cls,
 adapt(lambda cls: bool(re.match(_MODULES, str(cls.__module__))), Adapter(AS_IT_IS))
 
 libraries.bars.append(_MODULES)
-libraries.of_process.add("tqdm")

@@ -11,9 +11,12 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.adapters._hooks import require, wrap, wrapped
-from taskgraph.loop.state.adapter import adapt_for_steps
-from taskgraph.loop.state.kinds import HANDLE
+from taskgraph.loop.state.for_adapters import (
+    declare,
+    require,
+    wrap,
+    wrapped,
+)
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _NEEDED = "_run_epoch", "_finalize_training", "_load_rng_state", "get_resumed_dataloader", "get_batch_samples"
@@ -104,6 +107,6 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
 
 register("transformers.trainer.Trainer", protect=_protect)
 # A look into one of these imports hundreds of modules.
-adapt_for_steps("transformers.utils.import_utils._LazyModule", HANDLE)
-adapt_for_steps("transformers.models.auto.auto_factory._LazyAutoMapping", HANDLE)
-adapt_for_steps("transformers.models.auto.configuration_auto._LazyConfigMapping", HANDLE)
+declare("transformers.utils.import_utils._LazyModule", handle=True)
+declare("transformers.models.auto.auto_factory._LazyAutoMapping", handle=True)
+declare("transformers.models.auto.configuration_auto._LazyConfigMapping", handle=True)

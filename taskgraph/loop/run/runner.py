@@ -31,6 +31,7 @@ from taskgraph.loop.resume.task_state import TaskState
 from taskgraph.loop.run.comm.communicator import Comm
 from taskgraph.loop.run.comm.methods import StepRange
 from taskgraph.loop.run.comm.missing import hint
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.logs import Logs, Piece
 from taskgraph.loop.run.program import Program
 from taskgraph.loop.run.replay import Phase, Replay
@@ -114,6 +115,7 @@ class Runner:
         """Let the function start again, and go back to a snapshot."""
         self._program.private.start_again(self.id)
         self._settings = settings.for_new_thread(self._program.private.thread_locals)
+        self._settings += [make() for make in hints.for_new_thread]
         self.thread = TurnThread(partial(copy_context().run, self._run), f"taskgraph-task-{self.id}")
         self.thread.is_done = then.has_returned
         self.result = then.result

@@ -199,10 +199,6 @@ class Tracker(Protocol):
         """Go on in an earlier run."""
 
 
-Accessors = tuple[Callable[[], object], Callable[[Any], object]]
-"""The functions that read and assign an option."""
-
-
 @dataclass
 class Libraries:
     """What adapters say about their libraries as a whole.
@@ -215,31 +211,16 @@ class Libraries:
         By a name that checkpoints contain.
     seed_thread, of_thread
         Seed the generators that each thread has for itself, given 64 bytes, and return their memory by name.
-    for_new_thread
-        Return a function that gives another thread what the script has set for this one.
     shared_memory
         Make a `SharedMemory`, given the arrays and tensors that the restored function has too.
-    settings
-        By a module: returns the path and the object of its options, given the module. A kind may follow them.
-    options
-        By the name of a function that assigns an option: returns its accessors, given the module and the function.
-    of_process, setters, kept_elsewhere
-        For the search through libraries: packages whose functions it does not read, packages of which it reads only
-        functions with certain names, and variables that it skips.
     in_place
         Packages whose compiled classes have a ``__setstate__`` that also restores an old object.
     bars
         Patterns for modules that show how far the program is, and do no more than to pass on the steps.
-    pools
-        The beginnings of the names of threads that write files for the task that runs.
-    loaders
-        The methods that load shared objects.
     open_files
         Return the files that the library holds open for writing, for `taskgraph.steps`.
     trackers
         For `taskgraph.steps`, by a name that checkpoints contain.
-    with_own_communicators
-        Patterns for the errors that `taskgraph.run` has with objects which only `taskgraph.steps` can keep.
     cursors
         Return a `Cursor` for the iterable of a loop that is about to begin, or None.
     faults
@@ -254,36 +235,17 @@ class Libraries:
     holdings: dict[str, Holding] = field(default_factory=dict)
     seed_thread: list[Callable[[bytes], None]] = field(default_factory=list)
     of_thread: list[Callable[[], dict[str, Any]]] = field(default_factory=list)
-    for_new_thread: list[Callable[[], Callable[[], object]]] = field(default_factory=list)
     shared_memory: list[Callable[[Iterable[Any]], SharedMemory]] = field(default_factory=list)
-    settings: dict[str, Callable[[Any], tuple[Any, ...]]] = field(default_factory=dict)
-    options: dict[str, Callable[[Any, Any], Accessors]] = field(default_factory=dict)
-    of_process: set[str] = field(default_factory=set)
-    setters: dict[str, re.Pattern[str]] = field(default_factory=dict)
-    kept_elsewhere: set[str] = field(default_factory=set)
     in_place: set[str] = field(default_factory=lambda: {"numpy", *sys.stdlib_module_names})
     bars: list[str] = field(default_factory=list)
-    pools: list[str] = field(default_factory=lambda: ["asyncio"])
-    loaders: list[str] = field(default_factory=list)
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
     trackers: dict[str, Tracker] = field(default_factory=dict)
-    with_own_communicators: list[str] = field(default_factory=list)
     cursors: list[Callable[[Iterable[Any]], Cursor | None]] = field(default_factory=list)
     faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
 
 
 libraries = Libraries()
-
-
-def option(getter: str) -> Callable[[Any, Any], Accessors]:
-    """Return an entry for `Libraries.options`, given the name of the function that reads the option."""
-    return lambda module, setter: (getattr(module, getter), setter)
-
-
-def option_by_keywords(getter: str) -> Callable[[Any, Any], Accessors]:
-    """Do the same for a function that returns a dictionary, which the other one takes as keywords."""
-    return lambda module, setter: (getattr(module, getter), lambda options: setter(**options))
 
 
 # ---- classes ----
@@ -323,16 +285,31 @@ at_first_loop: list[Callable[[], object]] = []
 
 
 def when_steps_begin(call: Callable[[], object]) -> None:
-    """Add one of these, or make the call now if the first loop has begun."""
+    """Call a function when the first loop over `taskgraph.steps` begins, or now if it has begun."""
     if _is_for_steps:
         call()
     else:
         at_first_loop.append(call)
 
 
-def give(cls: type | str, adapter: Adapter) -> None:
+def give(cls: type | str, adapter: Adapter, *, steps_only: bool = False) -> None:
     """Add an adapter that `taskgraph.register` has made."""
-    (_of_packages if _loading else _of_program)[cls] = adapter
+    table = _of_packages if _loading else _of_program
+
+    def add() -> None:
+        table[cls] = adapter
+        forget_all()
+
+    if steps_only:
+        when_steps_begin(add)
+    else:
+        add()
+
+
+def add_rule(classes: str | Callable[[type], bool], adapter: Adapter, *, steps_only: bool) -> None:
+    """Add an adapter that `taskgraph.adapters.declare` has made. Those of others come before ours."""
+    rules = _rules_of_steps if steps_only else _rules
+    rules.insert(len(rules) if _loading and _loading[-1].startswith("taskgraph.") else 0, (classes, adapter))
     forget_all()
 
 
@@ -471,7 +448,7 @@ def load_adapters() -> None:
 
 
 def _load(library: str, adapter: str) -> None:
-    _loading.append(library)
+    _loading.append(adapter)
     try:
         with own_work():
             if callable(found := resolve_name(adapter if ":" in adapter else f"{adapter}:")):

@@ -77,6 +77,7 @@ def register(
     collective: bool = False,
     covers: str | Iterable[str] = (),
     protect: Callable[[T, Callable[..., Marker]], object] | None = None,
+    steps_only: bool = False,
 ) -> None:
     """Say how the objects of a class, and of its subclasses, are saved and restored.
 
@@ -107,6 +108,8 @@ def register(
         for `taskgraph.steps`.
     protect
         ``protect(obj, steps)`` is what `taskgraph.protect` calls. It makes the library mark its steps: see `Marker`.
+    steps_only
+        `taskgraph.run` does without these functions: the objects are bound to the processes that have made them.
 
     Raises
     ------
@@ -126,9 +129,9 @@ def register(
             raise UsageError(f"{call}: write= and read= take the place of save=, restore=, make= and scratch=")
         _check(call, "write(obj, directory)", write, 2, is_needed=True)
         _check(call, "read(obj, directory)", read, 2, is_needed=True)
-        give(cls, _in_directory(name, write, read, collective)._replace(covers=packages))
+        give(cls, _in_directory(name, write, read, collective)._replace(covers=packages), steps_only=steps_only)
     elif protect is None or save or restore or make or scratch or packages:
-        give(cls, _by_state(cls, name, save, restore, make, scratch)._replace(covers=packages))
+        give(cls, _by_state(cls, name, save, restore, make, scratch)._replace(covers=packages), steps_only=steps_only)
     if protect is not None:
         give_protector(cls, protect)
 
@@ -221,12 +224,6 @@ def scratch(obj: T) -> T:
         )
     mark_as_scratch(obj)
     return obj
-
-
-def in_place(name: str, save: Callable[[Any], Any], restore: Callable[[Any, Any], object]) -> Adapter:
-    """Return an adapter of ours that does what ``register(cls, save=save, restore=restore)`` does."""
-    kind, reduce = _Registered(name, save, restore), _Reduce(name, name, save, None)
-    return Adapter(kind, reduce=reduce, named_state=partial(_named_state, save), is_given=True)
 
 
 def look_at_names() -> None:

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.kinds import DECIMALS
 
 
@@ -20,7 +19,7 @@ def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[]
     """Return functions that give another thread what the script has set for this one, and a context does not have."""
     found: list[Callable[[], object]] = [partial(decimal.setcontext, decimal.getcontext().copy())]
     found += [partial(_assign, one, dict(vars(one))) for one in thread_locals if vars(one)]
-    return found + [make() for make in libraries.for_new_thread]
+    return found
 
 
 def _assign(of_thread: threading.local, values: Mapping[str, object]) -> None:

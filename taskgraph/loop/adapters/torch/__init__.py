@@ -1,10 +1,7 @@
-"""PyTorch: tensors, modules, optimizers, loaders, shards, devices, random numbers and options."""
+"""PyTorch: tensors, modules, optimizers, loaders, shards, devices and random numbers."""
 
 from __future__ import annotations
 
-import re
-import sys
-from functools import partial
 from typing import Any
 
 from taskgraph.loop.adapters.torch import accelerators, cursor, workers
@@ -19,8 +16,7 @@ from taskgraph.loop.adapters.torch.tensors import (
     torch,
 )
 from taskgraph.loop.state import patches
-from taskgraph.loop.state.adapter import Accessors, Adapter, adapt, adapt_for_steps, libraries, option
-from taskgraph.loop.state.kind import Kind
+from taskgraph.loop.state.adapter import Adapter, adapt, adapt_for_steps, libraries
 from taskgraph.loop.state.kinds import HANDLE
 from taskgraph.loop.state.random_state import StatefulGenerator
 from taskgraph.loop.state.whole import reduce_by_attributes
@@ -34,18 +30,6 @@ class _Generator(StatefulGenerator):
         return value.get_state().numpy()
 
 
-class _DefaultType(Kind):
-    """The type of new tensors, given the module."""
-
-    levels = 1
-
-    def content(self, value: Any) -> Any:
-        return [value.get_default_dtype()]
-
-    def fill(self, value: Any, content: Any) -> None:
-        value.set_default_dtype(*content)
-
-
 def _growth(optimizer: Any) -> int:
     """Return the size of the moments that an optimizer has yet to make."""
     own = _MOMENTS.get(type(optimizer).__name__, 0) if type(optimizer).__module__.startswith("torch.") else 0
@@ -56,10 +40,6 @@ def _growth(optimizer: Any) -> int:
         for one in group["params"]
         if one.requires_grad and one not in optimizer.state
     )
-
-
-def _determinism(module: Any, setter: Any) -> Accessors:
-    return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
 
 
 _TENSOR = Adapter(TensorKind(), digest=digest_of, size=size_of)
@@ -118,18 +98,4 @@ libraries.cursors.append(cursor.cursor_for)
 libraries.faults.append(accelerators.fault_in)
 libraries.uses_devices.append(accelerators.uses_devices)
 libraries.shared_memory.append(Storages)
-libraries.for_new_thread.append(lambda: partial(torch.set_grad_enabled, torch.is_grad_enabled()))
-libraries.settings["torch"] = lambda module: ("the default type of torch", module, _DefaultType())
 libraries.in_place.add("torch")
-libraries.with_own_communicators.append(r"_distributed_c10d\.|Default process group has not|initializing torch.distrib")
-libraries.setters["torch"] = re.compile("set(?!_default_(dtype|device|tensor)|_rng)|register_module")
-libraries.kept_elsewhere |= {"torch.ops", "torch.classes"}
-libraries.options |= {
-    "torch.autograd.set_detect_anomaly": lambda _, setter: (torch.is_anomaly_enabled, setter),
-    "torch.set_deterministic_debug_mode": _determinism,
-    "torch.set_float32_matmul_precision": option("get_float32_matmul_precision"),
-    "torch.set_flush_denormal": lambda _, setter: (lambda: not sys.float_info.min / 2, setter),
-    "torch.set_grad_enabled": option("is_grad_enabled"),
-    "torch.set_num_threads": option("get_num_threads"),
-    "torch.use_deterministic_algorithms": _determinism,
-}

@@ -1,15 +1,24 @@
-"""h5py: a restarted function does not empty the files that it has created."""
+"""h5py: an open file is refused, and a restarted function does not empty the files that it has created."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.sandbox.kept_files import is_kept
 from taskgraph.loop.run.sandbox.undone_files import look_at
 from taskgraph.loop.state import patches
+from taskgraph.loop.state.adapter import USE_STEPS
+from taskgraph.loop.state.for_adapters import declare
 from taskgraph.loop.state.origin import imported
 from taskgraph.loop.state.patches import When
+
+_OPEN = "an open HDF5 file, or a part of one: open the file within each step"
+
+
+def _why_not(value: Any) -> str:
+    return f"{_OPEN}. {USE_STEPS}" if value and value.file.driver == "mpio" else _OPEN
 
 
 def _creating(create: Callable[..., Any]) -> Callable[..., Any]:
@@ -33,3 +42,6 @@ def _opening(open_: Callable[..., Any]) -> Callable[..., Any]:
 
 patches.add(When.RESTART, "h5py.h5f.create", _creating)
 patches.add(When.FAILURE, "h5py.h5f.open", _opening)
+declare(lambda cls: cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset"), refuse=_why_not)
+hints.of_process.add("h5py")
+hints.with_own_communicators.append("set_fapl_mpio")

@@ -6,7 +6,8 @@ import re
 import traceback
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import USE_STEPS, libraries
+from taskgraph.loop.run.hints import hints
+from taskgraph.loop.state.adapter import USE_STEPS
 
 _OF_COMM = r"got (\S+\.)?(Comm|Grid)\)|Cannot convert (Comm|Grid) to"
 """What Cython says if it gets `comm` in place of a communicator."""
@@ -81,7 +82,7 @@ def hint(error: BaseException) -> str:
         text = "".join(frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__))
     if isinstance(error, TypeError) and re.search(_OF_COMM, text):
         return f"comm is no communicator of mpi4py, so no library can use it. {USE_STEPS}"
-    if USE_STEPS not in text and any(re.search(pattern, text) for pattern in libraries.with_own_communicators):
+    if USE_STEPS not in text and any(re.search(pattern, text) for pattern in hints.with_own_communicators):
         return f"this library connects processes, but a task moves to another one after a failure. {USE_STEPS}"
     if "too many user-defined reduction operations" in text:
         return "each task has made its own, and mpi4py allows 32 in a process: call MPI.Op.Create at module level"

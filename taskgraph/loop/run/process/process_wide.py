@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.process.private import PrivateValues
 from taskgraph.loop.run.process.walks import reach_private
 from taskgraph.loop.run.sandbox.kept_files import loggers
@@ -265,8 +266,8 @@ class ProcessWide:
 
     def add_options(self, modules: Iterable[str]) -> list[str]:
         """Add the options of those libraries among some modules that have been imported. Return the names of these."""
-        found = sorted(libraries.settings.keys() & modules)
+        found = sorted(hints.settings.keys() & modules)
         for name in found:
-            path, value, *kind = libraries.settings[name](sys.modules[name])
+            path, value, *kind = hints.settings[name](sys.modules[name])
             self._private.add([(path, value, kind[0])] if kind else reach_private({path: value}))
         return found

@@ -24,13 +24,13 @@ from typing import Any
 
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.sandbox.databases import keep_tables, release_tables
 from taskgraph.loop.run.sandbox.file_times import made_at
 from taskgraph.loop.run.sandbox.memory_file import memory_file
 from taskgraph.loop.run.sandbox.recording import earlier_content, has_removed, make_directory
 from taskgraph.loop.run.sandbox.undone_files import note_time
 from taskgraph.loop.state import patches
-from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.files import path_of
 from taskgraph.loop.state.origin import ORIGINALS, imported
 from taskgraph.loop.state.patches import When
@@ -82,7 +82,7 @@ def remove_temporary() -> None:
 def _kept_since() -> int | None:
     """Return since when the files of this thread are kept, or None. Some threads work for the task that runs."""
     since = _since.get(threading.get_ident())
-    if since is None and threading.current_thread().name.startswith(tuple(libraries.pools)):
+    if since is None and threading.current_thread().name.startswith(tuple(hints.pools)):
         return max(_since.values(), default=None)
     return since
 

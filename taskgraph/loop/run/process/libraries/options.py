@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from taskgraph.loop.run.hints import Accessors, hints, option
 from taskgraph.loop.run.process.libraries.variable import Option
-from taskgraph.loop.state.adapter import Accessors, libraries, option
 
 
 def _locale(locale: Any, setter: Any) -> Accessors:
@@ -54,7 +54,7 @@ OPTIONS: dict[str, Callable[[Any, Any], Accessors]] = {
 def known_setters() -> dict[int, tuple[str, Callable[[], Option]]]:
     """Return the name of each such function that has been imported, and what makes its option, by its id."""
     found: dict[int, tuple[str, Callable[[], Option]]] = {}
-    for path, make in (OPTIONS | libraries.options).items():
+    for path, make in (OPTIONS | hints.options).items():
         name, _, function = path.rpartition(".")
         if setter := getattr(sys.modules.get(name), "__dict__", {}).get(function):
             found[id(setter)] = path, partial(_option, make, sys.modules[name], setter)

@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from taskgraph.loop.cpython.use import Use, use_of
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.process.libraries.options import guessed, known_setters
 from taskgraph.loop.run.process.libraries.variable import MISSING, AnyAttributes, Attribute, Option
-from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, dict_of, slots_of
 from taskgraph.loop.state.kinds import is_data
 from taskgraph.loop.state.origin import is_of_program
@@ -329,16 +329,16 @@ def package_of(module: object) -> str:
 
 
 def _is_array(value: object) -> bool:
-    return package_of(type(value).__module__) in ("numpy", *libraries.setters) and is_data(value)
+    return package_of(type(value).__module__) in ("numpy", *hints.setters) and is_data(value)
 
 
 def _is_closed(package: str) -> bool:
     """Return whether the search reads no functions of a package, or only its setters."""
-    return any(package in some for some in (_OF_PROCESS, _SETTERS, libraries.of_process, libraries.setters))
+    return any(package in some for some in (_OF_PROCESS, _SETTERS, hints.of_process, hints.setters))
 
 
 def _is_kept_elsewhere(path: str) -> bool:
-    return path in _KEPT_ELSEWHERE or path in libraries.kept_elsewhere
+    return path in _KEPT_ELSEWHERE or path in hints.kept_elsewhere
 
 
 def _is_read_whole(module: str) -> bool:
@@ -358,7 +358,7 @@ def _is_within(reader: _Reader, package: str) -> bool:
 def _is_read(function: types.FunctionType, caller: _Reader) -> bool:
     """Return whether the search goes on in a function. That of a decorator counts as the one that it wraps."""
     module = function.__module__
-    setters = _SETTERS.get(package_of(module)) or libraries.setters.get(package_of(module))
+    setters = _SETTERS.get(package_of(module)) or hints.setters.get(package_of(module))
     if setters is None:
         return _is_read_whole(module)
     is_setter = caller.module is None and setters.match(function.__name__)

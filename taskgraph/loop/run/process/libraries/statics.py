@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.run.process.libraries.compiled import own_files, pointed_at, symbols_of
 from taskgraph.loop.run.process.libraries.runtimes import generators_of
 from taskgraph.loop.run.process.libraries.variable import KINDS, warn_of_shared
 from taskgraph.loop.run.process.private import MOST_COPIED, PrivateValues
 from taskgraph.loop.state import patches
-from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.patches import When
 from taskgraph.loop.state.register import is_registered
@@ -75,7 +75,7 @@ class StaticValues:
 
     def begin(self) -> None:
         """Begin to notice what `ctypes` loads, and the other libraries that have been imported."""
-        for row in ("ctypes.CDLL.__init__", *libraries.loaders):
+        for row in ("ctypes.CDLL.__init__", *hints.loaders):
             patches.wrap(When.JOB, row, self._noticing)
 
     def _noticing(self, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.run.hints import hints
 
-libraries.pools.append("zarr")
+hints.pools.append("zarr")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Accessors, libraries
+from taskgraph.loop.run.hints import Accessors, hints
 
 
 def _limits(module: Any, setter: Any) -> Accessors:
@@ -15,5 +15,5 @@ def _limits(module: Any, setter: Any) -> Accessors:
     )
 
 
-libraries.options["threadpoolctl.threadpool_limits"] = _limits
-libraries.of_process.add("threadpoolctl")
+hints.options["threadpoolctl.threadpool_limits"] = _limits
+hints.of_process.add("threadpoolctl")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from taskgraph.loop.state.adapter import libraries
+from taskgraph.loop.run.hints import hints
 from taskgraph.loop.state.origin import imported
 
-libraries.for_new_thread.append(lambda: partial(imported("igraph.set_random_number_generator"), random))
+hints.for_new_thread.append(lambda: partial(imported("igraph.set_random_number_generator"), random))
