@@ -54,6 +54,7 @@ class Engine(Task):
 
     ctx: Context
     epoch: Epoch = -1
+    _status = 1
 
     def __init__(
         self,
@@ -63,7 +64,11 @@ class Engine(Task):
     ) -> None:
         self._parts = SavedParts(save, load, lambda nbytes: self.memory.claim_to_resume(nbytes, has_variables=True))
         self._program, self._thread = getcurrent(), threading.get_ident()
-        self._own = greenlet(lambda _: start())
+        self._start, self._own = start, greenlet(self._run)
+
+    def _run(self, _: object) -> int:
+        self._status = self._start()
+        return self._status
 
     @property
     def is_over(self) -> bool:
@@ -100,10 +105,15 @@ class Engine(Task):
         """
         return cast("T", self._switch(function))
 
-    def _switch(self, function: Callable[[], object] | None) -> object:
-        answer = self._own.switch(function)
+    def raise_if_over(self) -> None:
+        """Raise `JobOver` if the job has ended."""
         if self._own.dead:
-            raise JobOver(answer)
+            raise JobOver(self._status)
+
+    def _switch(self, function: Callable[[], object] | None) -> object:
+        self.raise_if_over()
+        answer = self._own.switch(function)
+        self.raise_if_over()
         return answer
 
     @counts_as("waiting")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _STEPS, _MEETINGS, _LEFT, _LEFT_AFTER, _FUNCTION, _LINE, _LAST_EXIT = range(len(Counters._fields))
 _DEATH_S = 30.0
 _LAST_S = 600.0
-_NUMBERS, _TEXT = 6, 200
+_NUMBERS, _TEXT = 7, 200
 
 
 class Meetings:
@@ -69,6 +69,7 @@ class Meetings:
             Where this rank is. If another one is elsewhere, the job ends with an error.
         """
         if self._communicator is None:
+            self._engine.raise_if_over()  # a signal may have ended it, in code that has dropped the SystemExit
             return list(numbers)
         return self._engine.call(lambda: self._meet(place, numbers))
 

@@ -97,6 +97,19 @@ def test_a_stop_that_can_save_no_step_does_not_ask_to_be_queued_again(tmp_path, 
     assert "could save none of its steps" in done.stderr
 
 
+def test_a_stop_within_a_step_ends_a_program_that_catches_every_exception(tmp_path):
+    source = """
+        for step in tg.steps(10**9):
+            try:
+                stop_at(2, step)
+                time.sleep(100 * (step == 2))
+            except BaseException:
+                pass
+    """
+    done = run(write(tmp_path, source), ranks=None, checkpoint="saved", stop_timeout_s=0.1, env={"JOB_STOPS": ""})
+    assert done.status == 75, done
+
+
 def test_a_state_that_its_class_cannot_take_is_found_before_the_first_step_and_named_later(tmp_path):
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages" / "mesh.py").write_text(
