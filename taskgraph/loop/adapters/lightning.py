@@ -76,7 +76,7 @@ class _Fit:
         from taskgraph.loop.adapters._replay import Epoch
 
         if self._marker is None:
-            self._epoch = Epoch(self._trainer.fit_loop._combined_loader.flattened)
+            self._epoch = Epoch(self._trainer.fit_loop._combined_loader.flattened, self._trainer.datamodule)
         self._epoch.begin(self._trainer.current_epoch)
         plain()
         if self._has_ended:

@@ -9,9 +9,11 @@ import taskgraph as tg  # added
 
 
 class Noisy(TensorDataset):
+    noise = 0.01
+
     def __getitem__(self, at):
         x, y = super().__getitem__(at)
-        return x + 0.01 * torch.randn(8), y
+        return x + self.noise * torch.randn(8), y
 
 
 class Regression(L.LightningModule):
@@ -32,6 +34,7 @@ class Regression(L.LightningModule):
     def on_train_epoch_end(self):
         self.means.append(sum(self.losses) / len(self.losses))
         self.losses.clear()
+        self.trainer.train_dataloader.dataset.noise *= 2
 
     def configure_optimizers(self):
         optimizer = torch.optim.Adam(self.parameters(), 0.01)
