@@ -1,8 +1,9 @@
 """What the journal of output files costs in steps of 10 ms, side by side with outputs off, and how large it gets.
 
-python benchmarks/outputs.py [line] [file] [hdf5] [--seconds 20]
+python benchmarks/outputs.py [line] [file] [hdf5] [--seconds 6] [--long 120]
 
-The files go to a directory below the working directory, and hdf5 needs 5 GB there.
+A further, long run gives the largest size of the journal in each third of it. A time of 0 leaves runs out.
+The files go to a directory below the working directory, and hdf5 needs 15 GB there.
 """
 
 import argparse
@@ -28,12 +29,12 @@ def size_of_journal():
         return size_of_journal()
 
 
-def program(part, count):
+def program(part, count, is_long):
     import numpy as np
 
     import taskgraph as tg
 
-    row, rows, sizes = np.ones(ROW), None, []
+    row, rows, sizes = np.ones(ROW), None, [0, 0, 0]
     if part == "hdf5":
         import h5py
 
@@ -57,14 +58,14 @@ def program(part, count):
         else:
             rows.resize(len(rows) + 1, 0)
             rows[-1] = row
-        if step in (count // 2, count):
-            sizes.append(size_of_journal())
+        if is_long and step % 20 == 0:
+            sizes[3 * step // (count + 1)] = max(sizes[3 * step // (count + 1)], size_of_journal())
     print((time.perf_counter() - began[0]) / count, (time.process_time() - began[1]) / count, *sizes)
 
 
-def run(part, seconds, *, outputs):
+def run(part, seconds, *, outputs, is_long=False):
     command = [sys.executable, "-m", "taskgraph", "run", "-n", "1", str(Path(__file__).resolve())]
-    command += ["--program", part, str(int(seconds / STEP_S))]
+    command += ["--program", part, str(int(seconds / STEP_S)), str(int(is_long))]
     environ = os.environ | {"TASKGRAPH_OUTPUTS": str(outputs), "TASKGRAPH_PROGRESS": "off"}
     with tempfile.TemporaryDirectory(dir=".") as folder:
         done = subprocess.run(
@@ -76,23 +77,29 @@ def run(part, seconds, *, outputs):
 def side_by_side(part, seconds):
     pairs = [(run(part, seconds, outputs=1), run(part, seconds, outputs=0)) for _ in range(ROUNDS)]
     ratio, cpu_ratio = (statistics.median(on[at] / off[at] for on, off in pairs) for at in (0, 1))
-    half, end = (max(on[at] for on, _ in pairs) / 1000 for at in (2, 3))
-    print(
-        f"a step that {PARTS[part]}: {ratio:.3f} of the time with outputs off (aim 1.03), {cpu_ratio:.3f} of the CPU "
-        f"time; the journal has {half:.0f} kB halfway and {end:.0f} kB at the end",
-        flush=True,
-    )
-    return {"ratio": ratio, "cpu_ratio": cpu_ratio, "journal_kb": [half, end]}
+    print(f"a step that {PARTS[part]}: {ratio:.3f} of the time with outputs off, {cpu_ratio:.3f} of the CPU time")
+    return {"ratio": ratio, "cpu_ratio": cpu_ratio}
+
+
+def journal(part, seconds):
+    sizes = [round(size / 1000) for size in run(part, seconds, outputs=1, is_long=True)[2:]]
+    print(f"a step that {PARTS[part]}: the journal has at most {', '.join(map(str, sizes))} kB", flush=True)
+    return {"journal_kb": sizes}
+
+
+def measure(part, short_s, long_s):
+    return (side_by_side(part, short_s) if short_s else {}) | (journal(part, long_s) if long_s else {})
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--program"]:
-        program(sys.argv[2], int(sys.argv[3]))
+        program(sys.argv[2], int(sys.argv[3]), sys.argv[4] == "1")
     else:
         parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
         parser.add_argument("parts", nargs="*", help=f"some of {', '.join(PARTS)}")
-        parser.add_argument("--seconds", type=float, default=20, help="the time of each run")
+        parser.add_argument("--seconds", type=float, default=6, help="the time of each run that is compared")
+        parser.add_argument("--long", type=float, default=120, help="that of the run whose journal is measured")
         options = parser.parse_args()
         if unknown := set(options.parts) - PARTS.keys():
             parser.error(f"there is no part {min(unknown)}: choose among {', '.join(PARTS)}")
-        report({part: side_by_side(part, options.seconds) for part in options.parts or PARTS})
+        report({part: measure(part, options.seconds, options.long) for part in options.parts or PARTS})

@@ -1,8 +1,8 @@
 """What `tg.steps` costs, and how long a program needs to be back after a kill. 2 ranks, side by side in one run.
 
-python benchmarks/steps.py [loop] [ddp] [epochs] [restart] [watching] [trainer] [lightning]
+python benchmarks/steps.py [loop] [ddp] [epochs] [restart] [watching] [short] [trainer] [lightning]
 
-The last two need transformers, accelerate and lightning, and download distilgpt2.
+The last three need transformers, accelerate and lightning, and the last two download distilgpt2.
 """
 
 import os
@@ -17,6 +17,7 @@ from pathlib import Path
 from launch import report
 
 LOOP_S, EPOCH_S, ROUNDS = 20, 20, 3
+SHORT_EPOCH_S, SHORT_EPOCHS = 2, 60
 OWN_EVERY = 500  # steps between the checkpoints of a trainer. The kill comes halfway to its first one
 PYTHON = [sys.executable]
 TASKGRAPH = [*PYTHON, "-m", "taskgraph", "run", "-n", "2"]
@@ -112,6 +113,49 @@ def ddp_program(way, batches, kill):
         if way == "plain" and dist.get_rank() == 0:
             torch.save((model.state_dict(), optimizer.state_dict(), epoch + 1), "saved.pt")
     dist.destroy_process_group()
+
+
+def short_program(way, epochs, batches):
+    """Train and evaluate a tiny GPT-2 with accelerate, with both loops over `tg.steps`."""
+    import psutil
+    import torch
+    import transformers
+    from accelerate import Accelerator
+    from torch.utils.data import DataLoader
+    from tqdm.auto import tqdm
+    from transformers import CONFIG_MAPPING
+
+    steps, epochs, batches = steps_of(way), int(epochs), int(batches)
+    accelerator = Accelerator(cpu=True)
+    transformers.set_seed(0)
+    config = CONFIG_MAPPING["gpt2"](vocab_size=1000, n_positions=32, n_embd=64, n_layer=2, n_head=2)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    rows = torch.utils.data.TensorDataset(torch.randint(1000, (16 * batches, 32)))
+    optimizer = torch.optim.AdamW(model.parameters(), 5e-4)
+    schedule = transformers.get_scheduler("linear", optimizer, 0, 2 * epochs * batches)
+    model, optimizer, loader, held_out, schedule = accelerator.prepare(
+        model, optimizer, DataLoader(rows, 8, shuffle=True), DataLoader(rows.tensors[0][:32], 8), schedule
+    )
+    bar, working_s, began = tqdm(range(epochs * batches), disable=not accelerator.is_main_process), 0.0, time.time()
+    for epoch in steps(range(epochs)):
+        model.train()
+        for (batch,) in steps(loader):
+            working_s -= time.perf_counter()
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch, labels=batch).loss)
+                optimizer.step()
+                schedule.step()
+                optimizer.zero_grad()
+            bar.update()
+            working_s += time.perf_counter()
+        model.eval()
+        with torch.no_grad():
+            losses = [accelerator.gather_for_metrics(model(batch, labels=batch).loss.repeat(8)) for batch in held_out]
+        if accelerator.is_main_process and epoch + 1 in (epochs // 4, epochs):
+            print("last" if epoch + 1 == epochs else "early", psutil.Process().memory_info().rss, flush=True)
+    if accelerator.is_main_process:
+        print("loss", torch.cat(losses).mean().item())
+        print("all", time.time() - began, "\nworking", working_s, flush=True)
 
 
 def language_model(way):
@@ -275,6 +319,25 @@ def restart():
     )
 
 
+def short():
+    """The machine's speed changes within minutes, so each run is also divided by the time within its own steps."""
+    batches = round(20 * SHORT_EPOCH_S / run(TORCHRUN, "short", "plain", 4, 20)["all"] * 4)
+    ours = run([*TASKGRAPH, "--torch"], "short", "steps", SHORT_EPOCHS, batches)
+    theirs = run(TORCHRUN, "short", "plain", SHORT_EPOCHS, batches)
+    assert ours["loss"] == theirs["loss"]
+
+    def compare(title, measure):
+        return side_by_side(f"short epochs, {title}", 1.03, lambda: measure(ours), lambda: measure(theirs), rounds=1)
+
+    growth = ours["last"] / ours["early"]
+    print(f"short epochs, memory at the end against that after a quarter of the run: {growth:.3f}")
+    return {
+        "time": compare("the whole loop", lambda times: times["all"]),
+        "share": compare("for each second within its steps", lambda times: times["all"] / times["working"]),
+        "memory": round(growth, 3),
+    }
+
+
 def of_trainer(name):
     ours, theirs = run([*TASKGRAPH, "--torch"], name, "steps"), run([*TORCHRUN, "--max-restarts", "1"], name, "plain")
 
@@ -299,7 +362,7 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["--program"]:
         globals()[f"{sys.argv[2]}_program"](*sys.argv[3:])
     else:
-        parts = {part.__name__: part for part in (loop, ddp, epochs, restart, watching, trainer, lightning)}
+        parts = {part.__name__: part for part in (loop, ddp, epochs, restart, watching, short, trainer, lightning)}
         if unknown := set(sys.argv[1:]) - parts.keys():
             sys.exit(f"there is no part {min(unknown)}: choose among {', '.join(parts)}")
         report({name: part() for name, part in parts.items() if name in (sys.argv[1:] or parts)})

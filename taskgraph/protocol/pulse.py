@@ -27,6 +27,8 @@ class JobPosition:
         A number that changes with each step of the loops within this one.
     is_in_loop
         False in the code before, between and behind the loops, and on a rank that runs no task of them.
+    inner
+        `done` and `total` of each loop that runs within this one. A total of 0 is not known.
     """
 
     unit: str
@@ -36,6 +38,7 @@ class JobPosition:
     earlier: int = 0
     beats: int = 0
     is_in_loop: bool = True
+    inner: tuple[tuple[int, int], ...] = ()
 
     def __str__(self) -> str:
         if self.done == self.total:
@@ -94,4 +97,5 @@ class Pulse:
         """Read what `encode` has returned."""
         fields = json.loads(text)
         ledger = {name: Stretch(**one) if isinstance(one, dict) else one for name, one in fields["ledger"].items()}
-        return cls(**fields | {"position": JobPosition(**fields["position"]), "ledger": Ledger(**ledger)})  # type: ignore[arg-type]
+        position = fields["position"] | {"inner": tuple(map(tuple, fields["position"]["inner"]))}
+        return cls(**fields | {"position": JobPosition(**position), "ledger": Ledger(**ledger)})  # type: ignore[arg-type]

@@ -40,7 +40,7 @@ _AFRESH = "if the program has changed since the checkpoint was written, start it
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
 _MANY = 10
 _EACH_A_COPY = (
-    "taskgraph: the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
+    "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
     "If a loop lies around it, let that iterate over tg.steps too"
 )
 _KEEP = "Or list all that has to be saved, in keep=[...]"
@@ -96,7 +96,7 @@ class Loop:
         if self._outer is not None:
             self._outer._has_inner = True
             if session.marks[self._outer._place] is None:  # no restart could find the way to one of these steps
-                yield from self._items.begin()
+                yield from self._plain_steps()
                 return
         session.loops.append(self)
         session.marks.append(None)
@@ -116,6 +116,17 @@ class Loop:
             session.last = session.loops[0].count
             session.loops.remove(self)
             session.files.written.is_listening = not session.loops
+
+    def _plain_steps(self) -> Iterator[Any]:
+        session, count = self._session, self.count
+        session.plain.append(count)
+        try:
+            for item in self._items.begin():
+                session.plain_steps += 1
+                yield item
+                count.step += 1
+        finally:
+            session.plain = [one for one in session.plain if one is not count]
 
     def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
         count, stride, counter = self.count, self._stride, self._session.meetings.counter
@@ -138,21 +149,24 @@ class Loop:
             if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
                 stride.left = stride.left or 1
                 return
-            self._meet()
-            if self._has_inner and stride.steps == 1 and self._session.saved is None:
-                marks[place] = self._take().frozen()
+            if self._meet() and self._has_inner and stride.steps == 1:
+                with self._spending(self):
+                    marks[place] = self._frozen()
 
     def _trace(self) -> None:
         trace.reached("state", self)
         trace.reached("step", (self.count.step, self._session.steps_before + self._session.loops[0].count.step))
         trace.reached("compute.begin", "step")
 
-    def _meet(self) -> None:
+    def _meet(self) -> bool:
+        """Meet the other ranks. Return whether the next step pays for saving the loops within it."""
         session, stride = self._session, self._stride
         if session.saved is not None:  # this loop runs again, on the way to the saved step
             stride.left = stride.steps
-            return
-        took_s, is_due = session.meet(f"in {self._name}", time.monotonic() - stride.began)
+            return False
+        took_s = time.monotonic() - stride.began
+        pays = stride.pays_for_inner(took_s, session.loss_limit.period_s)
+        took_s, is_due, pays = session.meet(f"in {self._name}", took_s, pays_for_inner=pays)
         if is_due:
             self._measure()
             session.take_boundary(self._take)
@@ -160,11 +174,23 @@ class Loop:
             stride.next(took_s, time.monotonic(), session.loss_limit.period_s)
         else:
             stride.left = 1
+        return pays
 
     @counts_as("saving")
     def _measure(self) -> None:
         if self._session.job.config.watch:
-            self._session.watched.sizes.update(self._state.sizes)
+            with self._spending(None):
+                self._session.watched.sizes.update(self._state.sizes)
+
+    @contextmanager
+    def _spending(self, around: Loop | None) -> Iterator[None]:
+        """Count some work against the time for snapshots, and as a cost of the loops within `around`."""
+        began = time.monotonic()
+        yield
+        spent_s = time.monotonic() - began
+        self._session.spent_s += spent_s
+        if around is not None:
+            around._stride.inner_s += spent_s
 
     # ---- the begin ----
 
@@ -176,16 +202,8 @@ class Loop:
         if self._outer is None:
             session.files.begin_loop()
             self._warn_of_many()
-        with self._refusals(), without_collections():
-            iterator = self._items.as_state()
-            self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
-            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
-            nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
-            if saved is None and not self._place:
-                session.claim(nbytes + self._state.growth().certain)
-            self._start = Start.of((), self._state).encode()
-            for gap in self._state.gaps():
-                note_gap(gap)
+        with self._spending(self._outer):
+            nbytes = self._find_state()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
@@ -197,7 +215,7 @@ class Loop:
             if self._place == len(saved.marks):
                 session.arrive()
             if items is not None and (has_inner or not is_large or not mark.state.pickled):
-                session.marks[self._place] = self._take().frozen() if mark.state.pickled else self._as_made()
+                session.marks[self._place] = self._frozen() if mark.state.pickled else self._as_made()
         else:
             items = self._items.begin()
             if saved is not None:  # it had no mark, so it runs again as a whole, with the loops within it
@@ -206,9 +224,26 @@ class Loop:
             if not self._place:
                 self._measure()
                 session.take_boundary(take)
-            session.marks[self._place] = take().frozen()  # the first step may contain a loop
+            with self._spending(self._outer):  # the first step may contain a loop
+                session.marks[self._place] = self._as_made() if is_large else self._frozen()
         self._stride.began = time.monotonic()
         return items
+
+    @counts_as("saving")
+    def _find_state(self) -> int:
+        """Search the variables, and return the size of the state."""
+        session, saved = self._session, self._session.saved
+        with self._refusals(), without_collections():
+            iterator = self._items.as_state()
+            self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
+            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
+            nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
+            if saved is None and not self._place:
+                session.claim(nbytes + self._state.growth().certain)
+            self._start = Start.of((), self._state).encode()
+            for gap in self._state.gaps():
+                note_gap(gap)
+        return nbytes
 
     def _warn_of_many(self) -> None:
         runs = sum(one is not None and one.loop == self._name for one in self._session.marks[-10 * _MANY :])
@@ -240,16 +275,14 @@ class Loop:
         random_state.restore(mark.random)
         self.count.step = (now or 0) if mark.step is None else mark.step
         if items is None:
-            self._session.marks[self._place] = self._take(is_over=True).frozen()
+            self._session.marks[self._place] = self._frozen(is_over=True)
         return items
 
     def _compare_items(self, mark: Mark) -> None:
         """Say what follows if the items were drawn again, up to the step of a mark."""
         subject = f"the items of the loop in line {self._line}"
         if self._start_of_items and self._session.meetings.rank == 0:
-            log.warning(
-                "taskgraph: %s were not saved, so their generator has made the first %d again", subject, mark.step
-            )
+            log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
         if mark.last_item and self._items.last and mark.last_item != self._items.last:
             why = f"drawn again, and item {mark.step} is another one than the first time"
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
@@ -289,7 +322,7 @@ class Loop:
         differing = [path for path in differing if not path.startswith(tuple(self._owners or ()))]  # not the user's
         entries = self._state.entries() if differing else {}
         return [
-            f"{path} is {began[path][2] or 'as it was'}, not {fresh[path][2] or 'new'}"
+            f"{path} is {began[path][2]}, not {fresh[path][2]}" if began[path][2] and fresh[path][2] else path
             for path in differing
             if path in entries and entries[path].digest == began[path][0] and not is_reading(entries[path].slot.value)
         ]
@@ -322,12 +355,14 @@ class Loop:
             self.count.step += 1
             self._note_end(None, can_go_on=False)
 
+    @counts_as("saving")
     def _note_end(self, saved: Mark | None, *, can_go_on: bool) -> None:
         """Keep the last state for the way to later loops. `saved` is that state, if a boundary has just taken it."""
         session = self._session
         try:
-            mark = self._take(is_over=True) if saved is None else self._mark(saved.state, is_over=True)
-            mark = mark.frozen() if self._outer else session.frozen_at_end(mark, is_saved=saved is not None)
+            with self._spending(self._outer):
+                mark = self._take(is_over=True) if saved is None else self._mark(saved.state, is_over=True)
+                mark = mark.frozen() if self._outer else session.frozen_at_end(mark, is_saved=saved is not None)
             session.marks[self._place] = mark
         except UsageError as error:  # it matters only if there is another loop
             mark, session.refusal = None, error
@@ -341,6 +376,10 @@ class Loop:
         with self._refusals():
             state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
         return self._mark(state, is_over=is_over)
+
+    @counts_as("saving")
+    def _frozen(self, *, is_over: bool = False) -> Mark:
+        return self._take(is_over=is_over).frozen()
 
     def _as_made(self) -> Mark:
         """Return the mark of a loop that has made no step. Its state is whatever the code before it makes."""

@@ -73,6 +73,10 @@ class Session:
         The job, the files that the program writes, and its meetings with other ranks.
     loops
         The loops that run, the outermost one first.
+    plain, plain_steps
+        Where the loops are that run within a step too short to save them, and how many steps such loops have begun.
+    spent_s
+        The time for the state since the last boundary, outside of boundaries.
     marks
         A mark for each loop on the way. None: after a failure this loop runs again from its start.
     saved
@@ -102,6 +106,9 @@ class Session:
     def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
         self.job, self.files = job, files
         self.loops: list[RunningLoop] = []
+        self.plain: list[Count] = []
+        self.plain_steps = 0
+        self.spent_s = 0.0
         self.marks: list[Mark | None] = []
         self.saved: TaskState | None = None
         self.has_resumed = False
@@ -131,7 +138,7 @@ class Session:
         self._positions: dict[Epoch, str] = {}
         self.last = Count()
         self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
-        self._has_calls = False
+        self._has_calls = self._uses_calls = False
         self._pace = Pace(first=1, recent=3)
         self._boundary_at = 0.0
         self._is_urgent = True
@@ -179,9 +186,15 @@ class Session:
         return largest
 
     def meet(
-        self, place: str, took_s: float, *, needs_boundary: bool = False, is_last: bool = False
-    ) -> tuple[float, bool]:
-        """Wait for all ranks. Return the longest of their times, and whether they take a boundary now.
+        self,
+        place: str,
+        took_s: float,
+        *,
+        needs_boundary: bool = False,
+        is_last: bool = False,
+        pays_for_inner: bool = False,
+    ) -> tuple[float, bool, bool]:
+        """Wait for all ranks. Return their longest time, whether they take a boundary now, and `pays_for_inner` of any.
 
         `is_last` says that an outermost loop has made all its steps.
         """
@@ -193,9 +206,10 @@ class Session:
             handlers.install()
         heard, handlers.heard = handlers.heard, Heard.NOTHING
         is_paused = handlers.has_left if is_last else handlers.is_paused
+        saves_inner = pays_for_inner or self._uses_calls or self.job.config.check is not None
         with self._in_engine():
-            took_s, is_needed_anywhere, is_early, has_news, most_heard, is_paused_anywhere = self.meetings.meet(
-                place, took_s, is_needed, not pays, self.verdict.has_news, heard, is_paused
+            took_s, is_needed_anywhere, is_early, has_news, most_heard, is_paused_anywhere, inner = self.meetings.meet(
+                place, took_s, is_needed, not pays, self.verdict.has_news, heard, is_paused, saves_inner
             )
             if has_news:
                 self.verdict.share()
@@ -203,9 +217,9 @@ class Session:
         if is_paused_anywhere or self._heard is Heard.HANDLED:
             if self._heard:
                 self._deliver()
-            return took_s, False
+            return took_s, False, bool(inner)
         self._is_urgent = bool(is_needed_anywhere or self._heard) or took_s >= large_state.LONG_STEP_S
-        return took_s, bool(is_needed_anywhere or self._heard or not is_early)
+        return took_s, bool(is_needed_anywhere or self._heard or not is_early), bool(inner)
 
     def _deliver(self) -> None:
         self._heard = Heard.NOTHING
@@ -296,7 +310,9 @@ class Session:
         if news and self.meetings.rank == 0:
             print(f"taskgraph: {news}", file=sys.stderr, flush=True)
         self._boundary_at = now
-        self._pace.note(cost_s, is_warm=is_warm, has_hosts=self._has_hosts)
+        # What else was spent at most doubles the time to the next boundary, since more of it accrues in that time.
+        spent_s, self.spent_s = min(self.spent_s, cost_s), 0.0
+        self._pace.note(cost_s + spent_s, is_warm=is_warm, has_hosts=self._has_hosts)
         self.watched.last_boundary = self.watched.last_boundary[0] + 1, cost_s
 
     def _next_epoch(self, *, is_written: bool = False) -> None:
@@ -377,7 +393,7 @@ class Session:
             function(*arguments, **keywords)
         elif self.saved is None:
             self._engine.ctx.on_commit(function, *arguments, **keywords)
-            self._has_calls = True
+            self._has_calls = self._uses_calls = True
 
     def warn_once(self, subject: str, text: str) -> None:
         """Log a warning, unless there was one on this subject."""
@@ -502,7 +518,13 @@ class Session:
     def _position(self) -> JobPosition:
         at, is_in_loop = self._count, bool(self.loops) and self.saved is None
         earlier = self.steps_before - (0 if self.loops else at.step)
-        return JobPosition("step", at.step, at.steps or None, at.label, earlier, self.meetings.counter[0], is_in_loop)
+        inner = tuple((one.step, one.steps or 0) for one in [loop.count for loop in self.loops[1:]] + self.plain)
+        return JobPosition("step", at.step, at.steps or None, at.label, earlier, self.beats, is_in_loop, inner)
+
+    @property
+    def beats(self) -> int:
+        """The number of steps that this process has begun, in all loops."""
+        return self.meetings.counter[0] + self.plain_steps
 
     def _locate(self, boundary: Epoch) -> str | None:
         return self._positions.get(boundary, "the last saved step") if boundary else None
@@ -514,7 +536,7 @@ class _Watched(Engine):
     session: Session
 
     def steps_of_rank(self) -> int:
-        return self.session.meetings.counter[0]
+        return self.session.beats
 
     def describe_rank(self, running: TaskId | None) -> str:
         frame = self._program.gr_frame or sys._current_frames()[self._thread]

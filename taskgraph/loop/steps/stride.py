@@ -7,12 +7,16 @@ the step before which they meet again.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from taskgraph.protocol.pacing import Pace
 
 MEETING_S = 0.5
 """The time between two meetings where steps are short. A signal waits so long."""
 GROWTH = 4
 """The number of steps between two meetings grows at most by this factor: the first steps may be the fastest."""
+PLAIN_S = 10.0
+"""The loops within a longer step are saved, whatever that costs: a stop cannot wait for its end."""
 
 
 @dataclass(slots=True)
@@ -25,11 +29,22 @@ class Stride:
         Their number, and how many of them are still to come.
     began
         When the first of them began, by `time.monotonic`.
+    inner_s
+        What the loops within them have cost to begin and to end, in seconds.
     """
 
     began: float
     steps: int = 1
     left: int = 1
+    inner_s: float = 0.0
+    _inner: Pace = field(default_factory=lambda: Pace(first=1, recent=2))
+
+    def pays_for_inner(self, took_s: float, period_s: float = math.inf) -> bool:
+        """Return whether steps that take so long pay for saving the loops within them. This rank may differ."""
+        if self.inner_s:
+            self._inner.note(self.inner_s)
+            self.inner_s = 0.0
+        return took_s >= min(self._inner.due_s, PLAIN_S, period_s / 4)
 
     def next(self, took_s: float, now: float, period_s: float = math.inf) -> None:
         """Begin the next stride, given how long this one has taken on the slowest rank, and how often to save."""

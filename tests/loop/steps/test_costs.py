@@ -1,0 +1,50 @@
+"""What it costs to begin and end the loops within a step counts against the time for snapshots."""
+
+import re
+
+from taskgraph.loop.steps.stride import PLAIN_S, Stride
+from tests.scripts import run, write
+
+
+def after(*costs_s):
+    stride = Stride(0.0)
+    for cost_s in costs_s:
+        stride.inner_s = cost_s
+        stride.pays_for_inner(0.0)
+    return stride
+
+
+def test_inner_loops_are_saved_in_a_step_a_hundred_times_as_long_as_they_cost():
+    assert after().pays_for_inner(0.3)
+    assert after(0.05, 0.05, 0.05).pays_for_inner(5.1)
+    assert not after(0.05, 0.05, 0.05).pays_for_inner(4.9)
+
+
+def test_they_are_saved_at_any_cost_where_a_stop_or_the_limit_of_lost_work_cannot_wait():
+    assert after(9, 9, 9).pays_for_inner(PLAIN_S)
+    assert after(9, 9, 9).pays_for_inner(1.0, period_s=4.0)
+
+
+def test_short_epochs_with_a_costly_state_are_not_searched_each_time_and_survive_a_kill(tmp_path):
+    source = """
+        pacing.WORK_PER_COST = 100
+        class Costly:
+            total = 0
+        def save(obj):
+            os.write(1, b"saved\\n" * (comm.rank == 0))
+            time.sleep(0.02)
+            return obj.total
+        tg.register(Costly, save=save, restore=lambda obj, total: setattr(obj, "total", total))
+        costly = Costly()
+        for epoch in tg.steps(8):
+            say("epoch", epoch)
+            for batch in tg.steps(3):
+                costly.total += comm.allreduce(epoch + batch)
+                time.sleep(0.1)
+                if (epoch, batch) == (7, 1) and "KILL" in os.environ:
+                    die_once()
+        say("total", costly.total)
+    """
+    done = run(write(tmp_path, source), env={"KILL": ""})
+    assert done.status == 0 and "total 216" in done.stdout and "goes on at" in done.stderr, done
+    assert re.search(r"epoch \d\nepoch \d\n", done.stdout), done
