@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import time
 from collections.abc import Iterator
@@ -37,14 +38,16 @@ _TIMEOUT = click.option(
 @click.command(epilog=JOB_HELP)
 @JOB
 @_TIMEOUT
-def save(job: str | None, timeout: float) -> None:
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, for programs.")
+def save(job: str | None, timeout: float, as_json: bool) -> None:
     """Let a job write a checkpoint at its next step, and wait until that is complete. The job goes on."""
     found = _with_checkpoints(job)
     with errors():
         for asked_at in _waiting(found, "save", timeout):
             events = (one for one in found.record.events if one.kind == "checkpoint")
             if (written := next((one for one in events if one.at - one.cost_s >= asked_at), None)) is not None:
-                click.echo(f"{printable(found.record.name)}: {_saved(found, written)}")
+                text = f"{printable(found.record.name)}: {_saved(found, written)}"
+                click.echo(json.dumps(_as_json(found, written), indent=2) if as_json else text)
                 return
     raise click.ClickException(f"{printable(found.record.name)} has ended before that checkpoint")
 
@@ -137,3 +140,9 @@ def _waiting(job: Found, verb: Verb, timeout_s: float) -> Iterator[float]:
 def _saved(job: Found, checkpoint: Event) -> str:
     where = f"{job.record.position.unit} {checkpoint.step} is saved at {job.record.checkpoint}"
     return printable(f"{where} ({size(checkpoint.nbytes)} in {duration(checkpoint.cost_s)})")
+
+
+def _as_json(job: Found, checkpoint: Event) -> dict[str, object]:
+    record = job.record
+    of_job = {"name": record.name, "id": record.id, "checkpoint": record.checkpoint, "unit": record.position.unit}
+    return of_job | {"step": checkpoint.step, "bytes": checkpoint.nbytes, "took_s": checkpoint.cost_s}

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import click
 
@@ -64,6 +65,14 @@ class Found:
     def runs(self) -> bool:
         """Whether the job runs, as far as its record knows."""
         return self.record.state == "running" and not self.is_gone
+
+    @property
+    def is_relaunching(self) -> bool:
+        """Whether the job's supervisor, on this machine, has begun a launch that has not come to its steps."""
+        causes = Path(self.place.path).parent.glob("*.cause") if self.is_here and self.runs else ()
+        with suppress(OSError):  # the job has just ended
+            return any(one.stat().st_mtime > self.record.written_at for one in causes)
+        return False
 
     @property
     def age_s(self) -> float:
@@ -187,7 +196,7 @@ def refresh(jobs: Sequence[Found], *, with_ranks: bool = False) -> None:
     def is_old(job: Found) -> bool:
         heard_at = min((one.seen_at for one in job.record.live if with_ranks), default=job.record.written_at)
         age_s = max(job.age_s, job.record.written_at - heard_at) - len(job.record.ranks) / RANKS_PER_S
-        return job.runs and job.age_s < DEAD_S and age_s > FRESH_S
+        return job.runs and not job.is_relaunching and job.age_s < DEAD_S and age_s > FRESH_S
 
     old, until = list(filter(is_old, jobs)), time.monotonic() + PATIENCE_S
     try:

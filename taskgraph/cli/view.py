@@ -27,6 +27,7 @@ _NARROW = 100
 """A narrower view leaves out the bars, and the share of saving."""
 _BAR, _BAR_HEADER = 20, " "
 _STATES = {"running": "green", "finished": "green", "stopped": "yellow", "failed": "red", "silent": "red"}
+_STATES["relaunching"] = "yellow"
 _VERBS = {"computing": "computes", "waiting": "waits", "saving": "saves", "recovering": "recovers"}
 _COLORS = {"computing": "green", "waiting": "yellow", "saving": "cyan", "recovering": "red"}
 
@@ -44,9 +45,11 @@ def show(view: RenderableType, on: Console) -> None:
 
 
 def state_of(job: Found) -> str:
-    """Return the state of a record, ``silent`` if it runs and is old, or ``ended`` if it is gone."""
+    """Return the state of a record, or else ``relaunching``, ``silent`` if it is old, or ``ended`` if it is gone."""
     if job.record.state != "running":
         return job.record.state
+    if job.is_relaunching:
+        return "relaunching"
     return "ended" if job.is_gone else "silent" if job.age_s > job.silent_after_s else "running"
 
 
@@ -70,6 +73,7 @@ def as_json(job: Found, *, with_ranks: bool = False) -> dict[str, Any]:
         "loop": record.position.name,
         "step": record.position.done,
         "steps": record.position.total,
+        "inner": [{"step": done, "steps": total or None} for done, total in record.position.inner if runs],
         "speed": record.speed if runs else None,
         "left_s": record.left_s if runs else None,
         "running_s": record.running_s,
@@ -183,6 +187,7 @@ def _progress(job: Found) -> Text:
     parts = [f"{position.done:,}" + ("" if position.total is None else f" of {position.total:,}")]
     parts[0] += f" in {position.name}" if position.name else ""
     if state_of(job) == "running":
+        parts += [f"inner step {done:,}" + f" of {total:,}" * bool(total) for done, total in position.inner]
         speed, left_s = record.speed, record.left_s
         still_s = record.still_s
         if not position.is_in_loop:

@@ -113,7 +113,7 @@ class Stop:
 
     def ending_without_checkpoint(self, why: str, newest: Name | None) -> Ending:
         """Return the ending of the job after a second request, if its last state cannot be written."""
-        resumes = f"resumes from checkpoint {newest}" if newest is not None else "starts from the beginning"
+        resumes = "resumes from the last checkpoint" if newest is not None else "starts from the beginning"
         message = (
             f"the job was told to end again: {why}; its last state could not be written, and the next run of this name "
             f"{resumes}"
@@ -131,7 +131,7 @@ class Stop:
 
 def _saved(checkpoint: Name, locate: Locate) -> str:
     where = locate(checkpoint.boundary)
-    return f"checkpoint {checkpoint} is complete, and the next run of this name resumes from it, at {where}"
+    return f"the checkpoint is complete, and the next run of this name resumes from it, at {where}"
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:

@@ -324,7 +324,7 @@ def test_in_one_process_a_signal_stops_the_program_at_the_next_step_too(tmp_path
         for _ in range(2)
     ]
     assert first.returncode == 75, first
-    assert re.search(r"rank 0 was told to end the job: it got SIGTERM; checkpoint \S+ is complete", first.stderr), first
+    assert re.search(r"rank 0 was told to end the job: it got SIGTERM; the checkpoint is complete", first.stderr), first
     assert again.stdout.split() == [str(sum(2 * (step * 0.1) for step in range(600))), "2"], again
     lines = [line.split() for line in (tmp_path / "log1").read_text().splitlines()]
     assert [int(step) for step, _ in lines] == list(range(600))

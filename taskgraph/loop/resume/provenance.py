@@ -161,7 +161,7 @@ class Provenance:
         inputs += [f"the command line has {words_now} and had {words}"] * (words != words_now)
         files = [path for path, digest in origin["files"].items() if self._digest(path) != digest]
         if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
-            log.warning("taskgraph: libraries have changed since the checkpoint: %s", "; ".join(upgraded))
+            log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
         now = environment_of(modules.values(), origin["run"])
         then = origin.get("environment", now)
         environment = [name for name in sorted({*now, *then}) if now.get(name) != then.get(name)]

@@ -21,9 +21,11 @@ from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
 from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
+from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.rank.refusal import is_first_to_print, print_refusals_once
 from taskgraph.runtime.worker.control import NAP_S
 
 if TYPE_CHECKING:
@@ -120,6 +122,7 @@ class _Exit:
         if detect(os.environ) is not None:
             note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
             os._exit = _exit_told
+            print_refusals_once()
             self._note_driver(None)
             if from_environment("supervised", os.environ):  # MPICH's launcher passes on what the supervisor has blocked
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
@@ -145,8 +148,10 @@ class _Exit:
             return
         flush_files()
         time.sleep(_ALL_FAIL_S)
-        if (error := getattr(sys, "last_value", None)) is not None:
-            cause = traceback.format_exception_only(error)[-1].strip()
+        if (error := getattr(sys, "last_value", None)) is not None and is_first_to_print(error):
+            cause = (
+                "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
+            )
             print(f"taskgraph: rank {rank_in(os.environ)} has failed before the job began: {cause}", file=sys.stderr)
         self.without_mpi = True
 
@@ -161,6 +166,8 @@ class _Exit:
         if self.without_mpi:
             flush_files()
             time.sleep(READ_S)
+            if self.status == STOPPED_EARLY and from_environment("supervised", os.environ):
+                _exit_at_once(0)  # the supervisor knows of the stop, which a launcher would report as a failure
             exit_now(status)
         finalize_if_asked()
 

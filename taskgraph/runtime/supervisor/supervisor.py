@@ -115,7 +115,8 @@ class Supervisor:
                 if isinstance(outcome, Done):
                     self._wait_for_keepers(attempt)
                     self.was_stopped_by_user = STOPPED_BY_USER in outcome.why
-                    is_unsaid = not self._attempts[-1].status or self._ended_at is not None
+                    is_failure = outcome.status != STOPPED_EARLY  # after a stop the ranks exit with 0
+                    is_unsaid = (is_failure and not self._attempts[-1].status) or self._ended_at is not None
                     if outcome.status and is_unsaid:  # the launcher may have lost the output
                         how = "stopped" if outcome.status == STOPPED_EARLY else "failed"
                         self._say(f"the job has {how}: {outcome.why}")

@@ -365,7 +365,10 @@ def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_the_job_
     there.passes()
     (ending,) = endings
     assert ending.status == STOPPED_EARLY
-    assert f"rank 1 was told to end the job: it got SIGUSR1; checkpoint 3.{RUN}.0 is complete" in ending.message
+    assert (
+        "rank 1 was told to end the job: it got SIGUSR1; the checkpoint is complete" in ending.message
+        and ending.message.endswith("at epoch 3")
+    )
     assert ending.message.endswith("at epoch 3")
 
 
@@ -411,7 +414,7 @@ def test_where_epochs_are_short_the_job_stops_at_a_boundary_and_ends_with_that(t
             there.passes(1)  # the root hears of it
     assert there.boundary == 100
     (ending,) = endings
-    assert f"checkpoint 100.{RUN}.0 is complete" in ending.message
+    assert "the checkpoint is complete" in ending.message and ending.message.endswith("at epoch 100")
 
 
 def test_what_the_job_reached_while_its_last_checkpoint_was_written_is_written_as_well(there):
@@ -430,7 +433,7 @@ def test_what_the_job_reached_while_its_last_checkpoint_was_written_is_written_a
         there.hear()
     assert there.complete() == [3, 4]
     (ending,) = endings
-    assert f"checkpoint 4.{RUN}.0 is complete" in ending.message
+    assert "the checkpoint is complete" in ending.message and ending.message.endswith("at epoch 4")
 
 
 def test_a_job_that_ends_by_itself_is_not_stopped(there):

@@ -287,7 +287,9 @@ sys.exit(t.job({str(tmp_path)!r}, checkpoint_every={every!r}).start())
 """
     stopped = subprocess.run([sys.executable, "-c", program], timeout=60, capture_output=True, text=True)
     assert stopped.returncode == 75, stopped
-    assert re.search(r"told to end the job: it got SIGUSR1; checkpoint 15\.\S+ is complete", stopped.stderr), stopped
+    assert re.search(
+        r"told to end the job: it got SIGUSR1; the checkpoint is complete, .* at epoch 15 ", stopped.stderr
+    ), stopped
     assert job(tmp_path).start() == 0
     assert "the job goes on at epoch 15," in capfd.readouterr().err
     assert right == RESULTS

@@ -246,7 +246,7 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
             if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] * self._is_map_style, saved):
                 return
         log.warning(
-            "taskgraph: the workers of a DataLoader do not make the batches that they made before, so the result "
+            "the workers of a DataLoader do not make the batches that they made before, so the result "
             "differs from that of an unbroken run. Seed what the data set draws from, or let it keep no other state"
         )
 

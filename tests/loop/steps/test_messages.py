@@ -1,0 +1,60 @@
+"""Each message begins with the name of taskgraph, and says one thing once."""
+
+import json
+import subprocess
+import sys
+import time
+import uuid
+
+import pytest
+
+from tests.scripts import LIMIT_S, run, start, write
+
+WARNS = "import logging, taskgraph; {}; logging.getLogger('taskgraph.loop').warning('a %s', 'text')"
+
+
+@pytest.mark.parametrize(
+    ("setup", "said"), [("pass", "taskgraph: a text\n"), ("logging.basicConfig()", "WARNING:taskgraph.loop:a text\n")]
+)
+def test_a_warning_has_our_name_or_the_format_of_the_program(setup, said):
+    command = [sys.executable, "-c", WARNS.format(setup)]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr == said
+
+
+def test_a_refusal_of_all_ranks_is_printed_once(tmp_path):
+    done = run(write(tmp_path, "for step in tg.steps(3, scratch=['nothing']): pass"), ranks=3)
+    assert done.status == 1 and done.stderr.count("the program has no variable of this name") == 1, done
+
+
+def ask(*words):
+    command = [sys.executable, "-m", "taskgraph", *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=True).stdout
+
+
+def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_and_stopped(tmp_path):
+    source = """
+        while os.path.exists("once.") and not os.path.exists("go"):
+            time.sleep(0.05)
+        for epoch in tg.steps(5):
+            for batch in tg.steps(10**6):
+                say("batch", batch)
+                time.sleep(0.1)
+                if os.path.exists("kill"):
+                    die_once()
+    """
+    name = f"seen{uuid.uuid4().hex[:8]}"
+    with start(write(tmp_path, source), name=name, checkpoint="saved") as job:
+        job.wait_for_line("^batch 5", LIMIT_S)
+        assert " of 1,000,000" in ask("top", "--once", name).partition("0 of 5, inner step ")[2]
+        assert json.loads(ask("save", "--json", name))["bytes"] > 0
+        (tmp_path / "kill").touch()
+        job.wait_for_line("launching it again", LIMIT_S)
+        assert [one["state"] for one in json.loads(ask("status", "--json", name))] == ["relaunching"]
+        (tmp_path / "go").touch()
+        job.wait_for_line("goes on at step", LIMIT_S)
+        time.sleep(0.5)
+        assert "has stopped" in ask("stop", name)
+        done = job.finish(LIMIT_S)
+    assert done.status == 75, done
+    after_relaunch = done.stderr[done.stderr.index("taskgraph: the program goes on") :]
+    assert all(line.startswith("taskgraph: ") for line in after_relaunch.splitlines()), done
