@@ -105,6 +105,9 @@ class Coordinator(Protocol):
         The first call starts the watch. Only one thread may call this method.
         """
 
+    def watch_inventories(self) -> None:
+        """Extend the watch to the inventories of the hosts, which may take a Resync. Idempotent."""
+
     def wake(self) -> None:
         """Make a waiting `events` return at once with the events so far."""
 

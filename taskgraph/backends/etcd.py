@@ -17,7 +17,7 @@ from typing import Any
 from taskgraph.backends.coordinator import KeyEvent
 from taskgraph.backends.etcd_access import EtcdAccess
 from taskgraph.backends.etcd_channel import EtcdAnswer, EtcdChannel, pauses_between_attempts
-from taskgraph.backends.etcd_watch import EtcdWatch, EventQueue
+from taskgraph.backends.etcd_watch import EtcdWatch, EventQueue, View, read_view
 from taskgraph.errors import (
     CoordinatorError,
     CoordinatorFull,
@@ -27,7 +27,7 @@ from taskgraph.errors import (
     UsageError,
 )
 from taskgraph.protocol.attempts import are_of_one_run
-from taskgraph.protocol.etcd_keys import HOSTS, RUN, UNWATCHED, is_put_back
+from taskgraph.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, UNWATCHED, is_put_back
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +58,9 @@ class EtcdCoordinator:
         self._rpc = self._channel.rpc
         self._inbox = EventQueue()
         self._watch: EtcdWatch | None = None
+        self._first_view: View | None = None
+        self._delay_s = 0.0
+        self._watches_inventories = False
         self._closing = threading.Lock()
         self.full = ""
 
@@ -89,7 +92,8 @@ class EtcdCoordinator:
             )
             for key, value in entries.items()
         ]
-        succeeded, repeated = self._transact(puts, absent, must_last=not all(map(is_put_back, entries)))
+        must_last = not all(is_put_back(key, self._watches_inventories) for key in entries)
+        succeeded, repeated = self._transact(puts, absent, must_last=must_last)
         return succeeded or (repeated and self._was_written(entries, absent))
 
     def remove_run(self) -> bool:
@@ -126,10 +130,31 @@ class EtcdCoordinator:
         UsageError, CoordinatorError
             etcd has refused the watch permanently. An outage raises nothing; it is an event.
         """
+        self._watching()
+        return self._inbox.take(timeout_s)
+
+    def view(self) -> View:
+        """Return the keys that every sidecar watches, for `watch_from`."""
+        while (view := read_view(self._channel, self._prefix, self._full(INVENTORIES), once=False)) is None:
+            pass  # etcd has restarted
+        return view
+
+    def watch_from(self, view: View, delay_s: float) -> None:
+        """Let the watch begin with keys that another process has read, and connect after `delay_s` seconds."""
+        self._first_view, self._delay_s = view, delay_s
+
+    def watch_inventories(self) -> None:
+        """Extend the watch to the inventories of the hosts, with a Resync. Idempotent."""
+        if not self._watches_inventories:
+            self._watches_inventories = True
+            self._watching().extend(self._full(UNWATCHED))
+
+    def _watching(self) -> EtcdWatch:
         with self._closing:
             if self._watch is None:
-                self._watch = EtcdWatch(self._channel, self._prefix, self._full(UNWATCHED), self._inbox)
-        return self._inbox.take(timeout_s)
+                end = self._full(INVENTORIES)
+                self._watch = EtcdWatch(self._channel, self._prefix, end, self._inbox, self._first_view, self._delay_s)
+            return self._watch
 
     def wake(self) -> None:
         """Make a waiting `events` return at once with the events so far; if none waits, the next call does."""

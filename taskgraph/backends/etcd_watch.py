@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -71,13 +71,40 @@ class EventQueue:
             return events
 
 
-class EtcdWatch:
-    """A thread that watches the keys below `prefix` and puts their events into `inbox`, until it is closed."""
+class View(NamedTuple):
+    """The keys of a job at a revision that etcd can no longer lose, and the value and creation of the key ``run``."""
 
-    def __init__(self, channel: EtcdChannel, prefix: bytes, end: bytes, inbox: EventQueue) -> None:
+    entries: dict[str, bytes]
+    revision: int
+    run: tuple[bytes, int] | None
+
+
+def read_view(channel: EtcdChannel, prefix: bytes, end: bytes, *, once: bool) -> View | None:
+    """Read the keys from `prefix` up to `end`. Return None if etcd has restarted meanwhile."""
+    found = channel.call("KV.Range", channel.rpc.RangeRequest(key=prefix, range_end=end), once=once).message
+    if not channel.is_lasting(found.header, once=once):
+        return None
+    run = next(((kv.value, kv.create_revision) for kv in found.kvs if kv.key == prefix + RUN.encode()), None)
+    return View({kv.key[len(prefix) :].decode(): kv.value for kv in found.kvs}, found.header.revision, run)
+
+
+class EtcdWatch:
+    """A thread that watches the keys from `prefix` up to `end` and puts their events into `inbox`, until it is closed.
+
+    Parameters
+    ----------
+    view
+        These keys, if they were read already.
+    delay_s
+        How long to wait before the first call, in seconds.
+    """
+
+    def __init__(
+        self, channel: EtcdChannel, prefix: bytes, end: bytes, inbox: EventQueue, view: View | None, delay_s: float
+    ) -> None:
         self._channel = channel
         self._prefix = prefix
-        self._end = end
+        self._end = self._wanted_end = end
         self._inbox = inbox
         self._revision: int | None = None  # the last delivered revision; None: read all keys again
         self._resync_reason = "start"
@@ -86,19 +113,33 @@ class EtcdWatch:
         self._outage = False
         self._closed = False
         self._stream: Any = None
-        self._thread = threading.Thread(target=self._follow, name="taskgraph-watch", daemon=True)
+        if view is not None:
+            self._deliver(view)
+        self._thread = threading.Thread(target=self._follow, args=(delay_s,), name="taskgraph-watch", daemon=True)
         self._thread.start()
+
+    def extend(self, end: bytes) -> None:
+        """Watch the keys up to a later `end`, beginning with a Resync."""
+        self._wanted_end = end
+        self._cancel()
 
     def close(self) -> None:
         """End the thread. The caller must close the channel too, before or after."""
         self._closed = True
-        stream = self._stream
-        if stream is not None:
-            stream.cancel()
+        self._cancel()
         if self._thread is not threading.current_thread():
             self._thread.join(5.0)
 
-    def _follow(self) -> None:
+    def _cancel(self) -> None:
+        if (stream := self._stream) is not None:
+            stream.cancel()
+
+    @property
+    def _is_cancelled(self) -> bool:
+        return self._closed or self._end != self._wanted_end
+
+    def _follow(self, delay_s: float) -> None:
+        self._channel.pause(delay_s)
         pauses = pauses_between_attempts()
         while not self._closed:
             begin = time.monotonic()
@@ -113,26 +154,23 @@ class EtcdWatch:
                 return
             if time.monotonic() - begin > 1:
                 pauses = pauses_between_attempts()
-            if not self._closed:
+            if not self._is_cancelled:
                 self._channel.pause(next(pauses))
 
     def _catch_up(self) -> None:
         """Make sure that an endpoint answers and that `_revision` belongs to its data."""
+        if self._end != self._wanted_end:
+            self._end, self._revision, self._resync_reason = self._wanted_end, None, "more keys are watched"
         if self._revision is not None:
             self._check_store()
         while self._revision is None:
-            self._read_all()
+            if (view := read_view(self._channel, self._prefix, self._end, once=True)) is not None:
+                self._report_reachable()
+                self._deliver(view)
 
-    def _read_all(self) -> None:
-        request = self._channel.rpc.RangeRequest(key=self._prefix, range_end=self._end)
-        found = self._channel.call("KV.Range", request, once=True).message
-        if not self._channel.is_lasting(found.header, once=True):
-            return
-        self._report_reachable()
-        self._run = next(((kv.value, kv.create_revision) for kv in found.kvs if self._key(kv) == RUN), None)
-        self._revision = found.header.revision
-        self._unsure = None
-        self._inbox.put(Resync({self._key(kv): kv.value for kv in found.kvs}, self._resync_reason))
+    def _deliver(self, view: View) -> None:
+        self._run, self._revision, self._unsure = view.run, view.revision, None
+        self._inbox.put(Resync(view.entries, self._resync_reason))
 
     def _check_store(self) -> None:
         """Start over if etcd has lost the data that `_revision` belongs to."""
@@ -157,20 +195,19 @@ class EtcdWatch:
         try:
             metadata = self._channel.metadata(endpoint, 2.0)
             self._stream = endpoint.method("Watch.Watch")(self._create_request(), metadata=metadata)
-            if self._closed:  # `close` may have run before there was a stream to cancel
+            if self._is_cancelled:  # perhaps before there was a stream to cancel
                 return
             for response in self._stream:
                 if not self._take(response):
                     return
         except grpc.RpcError as error:
-            if not self._closed:
+            if not self._is_cancelled:
                 log.debug("the watch broke: %s", describe(error))
                 self._channel.failed(endpoint, error, "Watch.Watch")
         except ValueError:  # gRPC raises this if the channel was closed meanwhile
             self._closed = True
         finally:
-            if self._stream is not None:
-                self._stream.cancel()
+            self._cancel()
 
     def _create_request(self) -> Any:
         rpc = self._channel.rpc

@@ -7,8 +7,11 @@ starts with.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import zlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, chain, islice
+from operator import sub
 
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 from taskgraph.protocol.attempts import failures_before
@@ -113,15 +116,16 @@ class Decision:
         return {self.host_of[rank] for rank in self.layout.replicas[task]}
 
     def encode(self) -> bytes:
-        """Return the value of the key ``gen/<g>/decision``."""
+        """Return the value of the key ``gen/<g>/decision``. Each sidecar gets it, so it is compressed."""
         number = {host: at for at, host in enumerate(self.ranks_of)}
-        return json.dumps(
+        text = json.dumps(
             {
                 "generation": self.generation,
-                "hosts": self.ranks_of,
-                "layout": [[len(tasks), ranks] for tasks, ranks in self.layout.runs],
+                "hosts": list(self.ranks_of),
+                "ranks": _differences(self.ranks_of.values()),
+                "layout": _counted(self.layout.runs),
                 "boundary": self.boundary,
-                "holders": [[len(tasks), sorted(number[host] for host in some)] for tasks, some in runs(self.holders)],
+                "holders": _counted([(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]),
                 "rebuild": _ends(self.rebuild),
                 "checkpoint": None if self.checkpoint is None else str(self.checkpoint),
                 "safe": self.safe,
@@ -138,21 +142,23 @@ class Decision:
                 "by": self.by,
             },
             separators=(",", ":"),
-        ).encode()
+        )
+        return zlib.compress(text.encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Decision:
         """Read the value of such a key. Raises ValueError if it is invalid."""
         try:
-            read = json.loads(value)
-            hosts = list(read["hosts"])
-            pairs = sorted((rank, host) for host, ranks in read["hosts"].items() for rank in ranks)
+            read = json.loads(zlib.decompress(value))
+            hosts = read["hosts"]
+            pairs = sorted((rank, host) for host, ranks in zip(hosts, _sums(*read["ranks"]), strict=True) for rank in ranks)
+            holders = ((count, frozenset(map(hosts.__getitem__, some))) for count, some in _uncounted(*read["holders"]))
             return cls(
                 generation=int(read["generation"]),
                 host_of=dict(pairs),
-                layout=Layout(spread((count, tuple(ranks)) for count, ranks in read["layout"])),
+                layout=Layout(spread(_uncounted(*read["layout"]))),
                 boundary=int(read["boundary"]),
-                holders=spread((count, frozenset(hosts[at] for at in some)) for count, some in read["holders"]),
+                holders=spread(holders),
                 rebuild=_between(read["rebuild"]),
                 checkpoint=None if read["checkpoint"] is None else Name.read(read["checkpoint"]),
                 safe=int(read["safe"]),
@@ -168,8 +174,27 @@ class Decision:
                 why=str(read["why"]),
                 by=str(read["by"]),
             )
-        except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
+        except (KeyError, IndexError, TypeError, ValueError, AttributeError, zlib.error) as error:
             raise ValueError(f"not a decision: {value[:80]!r}") from error
+
+
+def _differences(rows: Collection[Sequence[int]]) -> tuple[list[int], list[int]]:
+    """Return the length of each row, and each number less the one before: those of a regular layout repeat."""
+    numbers = list(chain.from_iterable(rows))
+    return list(map(len, rows)), list(map(sub, numbers, chain([0], numbers)))
+
+
+def _sums(lengths: Iterable[int], differences: Iterable[int]) -> list[tuple[int, ...]]:
+    numbers = accumulate(differences)
+    return [tuple(islice(numbers, length)) for length in lengths]
+
+
+def _counted(rows: Sequence[tuple[range, Sequence[int]]]) -> tuple[list[int], ...]:
+    return [len(tasks) for tasks, _ in rows], *_differences([row for _, row in rows])
+
+
+def _uncounted(counts: list[int], lengths: list[int], differences: list[int]) -> Iterable[tuple[int, tuple[int, ...]]]:
+    return zip(counts, _sums(lengths, differences), strict=True)
 
 
 def _ends(tasks: Sequence[TaskId]) -> list[tuple[TaskId, TaskId]]:

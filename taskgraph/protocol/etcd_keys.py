@@ -157,7 +157,7 @@ def decode_key(key: str, value: bytes) -> JobEvent | None:
             return RankDead(int(rank), Tombstone.decode(value))
         case ["hosts", host]:
             return HostKnown(host)
-        case ["gen", generation, "holds", _]:
+        case ["|holds", generation, _]:
             return InventoryPublished(int(generation), HostInventory.decode(value))
         case ["gen", _, "decision"]:
             return Decided(Decision.decode(value))
@@ -210,6 +210,8 @@ PRINTED_BY = "printed-by"
 WANTED = "checkpoint/wanted"
 NEWEST = "checkpoint/newest"
 STOP = "checkpoint/pause"
+INVENTORIES = "|holds/"
+"""The prefix of all inventories. It sorts behind the keys that all sidecars watch: only those that decide read on."""
 UNWATCHED = "~"
 """The prefix of the keys that no sidecar watches. Each host writes some of them, and only one process reads them."""
 STACKS = f"{UNWATCHED}stacks/"
@@ -259,7 +261,7 @@ def stopped_key(host: Host) -> str:
 
 def inventory_key(generation: Generation, host: Host) -> str:
     """Return the key of the inventory that a host publishes for a generation."""
-    return f"gen/{generation}/holds/{host}"
+    return f"{INVENTORIES}{generation}/{host}"
 
 
 def decision_key(generation: Generation) -> str:
@@ -275,13 +277,13 @@ class Write:
     absent: tuple[str, ...]
 
 
-def is_put_back(key: str) -> bool:
+def is_put_back(key: str, watches_inventories: bool = True) -> bool:
     """Return True if etcd may lose this key: the sidecars that know its value write it again.
 
     This holds for tombstones and for the inventories of hosts (`taskgraph.protocol.failover.Failover.resync`). So
-    nobody has to wait until etcd can no longer lose them.
+    nobody has to wait until etcd can no longer lose them, except a sidecar that would not notice the loss.
     """
-    return key.startswith(DEAD) or key.partition("/holds/")[1] != ""
+    return key.startswith(DEAD) or (watches_inventories and key.startswith(INVENTORIES))
 
 
 def put_back(rank: Rank, tombstone: Tombstone) -> Write:
@@ -346,9 +348,12 @@ def request_checkpoint(wanted: CheckpointWanted) -> Write:
 
 
 def request_stop(asked: StopRequested) -> Write:
-    """Return the transaction that asks the job to stop early, with a checkpoint to resume from."""
-    value = json.dumps([asked.rank, asked.why, asked.count, asked.wait_s]).encode()
-    return Write({f"{STOP}/{asked.rank}": value}, ())
+    """Return the transaction that asks the job to stop early, with a checkpoint to resume from.
+
+    Of equal requests the first counts: a batch system signals all ranks, and each key wakes all of them.
+    """
+    key = f"{STOP}/{asked.count} {asked.wait_s} {asked.why}"
+    return Write({key: json.dumps([asked.rank, asked.why, asked.count, asked.wait_s]).encode()}, (key,))
 
 
 def request_key(request: JobRequest) -> str:

@@ -6,13 +6,14 @@ that must be absent. So any sidecar may write, and the first write counts. The r
 1. Only a tombstone of a rank that the newest decision lists starts the next generation.
 2. A host first fences the old generation, then publishes its snapshots.
 3. Publishing never waits for user code.
-4. Any sidecar may decide once every live host has published. The sidecars start one after another, so as a rule only
-   one does the work.
+4. The first live sidecars in line get the inventories, and any of them may decide once every live host has published.
+   They start one after another, so as a rule only one does the work.
 5. A host that knows that the job is over answers a tombstone with the status of the job.
 6. No sidecar reports its own host as silent.
 7. A sidecar that has slept, or whose own host is silent, reports no host as silent until one lease has passed. All
    hosts may have slept together.
 8. A keeper reports no host as silent while all ranks of its own host are stopped. The whole job may be stopped.
+9. A job with the placement ``steps`` has no next generation. A host ends it in place of publishing.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import islice
+from operator import indexOf
 from typing import TypeAlias
 
 from taskgraph.config import Placement
@@ -302,6 +305,10 @@ def _poisoned_ending(work: RunningCode, deaths: list[Tombstone]) -> Ending:
 
 STAGGER_S = 0.05
 """Each sidecar in the order waits this much longer than the one before it, in seconds."""
+DECIDERS = 8
+"""So many positions in that order get the inventories. If all did, a failure would cost hosts times ranks events."""
+_BLIND_STAGGERS = 10
+"""A sidecar without the inventories cannot see that its host has published, so it waits so many times as long."""
 
 
 class Failover:
@@ -315,7 +322,10 @@ class Failover:
         From the configuration of the job.
     """
 
-    def __init__(self, sidecar_id: SidecarId, *, backups: int, placement: Placement, lease_s: float = 3.0) -> None:
+    def __init__(
+        self, sidecar_id: SidecarId, *, backups: int, placement: Placement, lease_s: float = 3.0, deciders: int = DECIDERS
+    ) -> None:
+        self._deciders = deciders
         self._sidecar_id = sidecar_id
         self._backups = backups
         self._placement = placement
@@ -326,7 +336,7 @@ class Failover:
         self._inventories: dict[Generation, dict[Host, HostInventory]] = {}
         self._silent: set[Host] = set()
         self._death_reports = DeathReports(str(sidecar_id))
-        self._live_hosts: Counter[Host] = Counter()  # with the number of live ranks of each
+        self._live_hosts: Counter[Host] = Counter()  # in the order of the decision, with their numbers of live ranks
         self._newly_dead: set[Rank] = set()  # of the newest generation
         self._fenced: Generation = -1
         self._decision_scheduled: Generation = -1
@@ -362,6 +372,16 @@ class Failover:
     def tombstones(self) -> dict[Rank, Tombstone]:
         """Every tombstone that this sidecar knows, by rank."""
         return dict(self._dead)
+
+    @property
+    def decides(self) -> bool:
+        """Whether this sidecar needs the inventories. Others move up as those ahead of them die."""
+        is_near = self._placement != "steps" and self._sidecar_id.host in islice(self._live_hosts, self._deciders)
+        return is_near and self._position() < self._deciders
+
+    def has_tombstone(self, rank: Rank) -> bool:
+        """Return True if this sidecar knows the tombstone of a rank."""
+        return rank in self._dead
 
     @property
     def failure_known(self) -> bool:
@@ -442,7 +462,7 @@ class Failover:
             if isinstance(item, etcd_keys.InventoryPublished) and item.generation == generation
         }
         if self._newly_dead and self._sidecar_id.host in self._live_hosts:
-            self._stagger(DelayedWork(WorkKind.PUBLISH, generation), self._position_on_host(), actions)
+            self._schedule_publishing(generation, actions)
 
     def _decided(self, decision: Decision, actions: list[FailoverAction]) -> None:
         self._decisions[decision.generation] = decision
@@ -573,10 +593,17 @@ class Failover:
             actions.append(Abort(generation))
             # No decision waits for the snapshots of a host without live ranks; its ranks must stop all the same.
             if self._sidecar_id.host in self._live_hosts:
-                self._stagger(DelayedWork(WorkKind.PUBLISH, generation), self._position_on_host(), actions)
+                self._schedule_publishing(generation, actions)
         if not self._live_hosts and self._end_scheduled < generation:
             self._end_scheduled = generation
             self._stagger(DelayedWork(WorkKind.END_JOB, generation), self._position_without_hosts(), actions)
+
+    def _schedule_publishing(self, generation: Generation, actions: list[FailoverAction]) -> None:
+        if self._placement == "steps":
+            position = self._position()
+        else:
+            position = self._position_on_host() * (1 if self.decides else _BLIND_STAGGERS)
+        self._stagger(DelayedWork(WorkKind.PUBLISH, generation), position, actions)
 
     def publish(self, generation: Generation, state: HostState) -> FailoverActions:
         """Publish the state that the host had when its floor was raised to `generation`."""
@@ -587,6 +614,9 @@ class Failover:
             return (Transact(_end_job(over.generation, Ending(status=over.status))),)
         if not self._live_hosts:
             return (Transact(_end_job(self._newest.generation, self._no_rank_left())),)
+        if self._placement == "steps":  # the other ranks would wait for the dead one within the program's libraries
+            why = next(iter(self._dead.values())).what_happened()
+            return (Transact(_end_job(self._newest.generation, Ending(status=1, message=why, lost=True))),)
         inventory = HostInventory(self._sidecar_id.host, state.snapshots, state.commit_point, state.entered)
         return (Transact(etcd_keys.publish_inventory(generation, inventory)),)
 
@@ -603,9 +633,7 @@ class Failover:
 
     def _position(self) -> int:
         """Return the position of this sidecar among all: ordered by host, then as in `_position_on_host`."""
-        assert self._newest is not None
-        hosts = [host for host in self._newest.ranks_of if host in self._live_hosts]
-        return hosts.index(self._sidecar_id.host) + self._position_on_host()
+        return indexOf(self._live_hosts, self._sidecar_id.host) + self._position_on_host()
 
     def _position_without_hosts(self) -> int:
         """Return the position among all when no host has a live rank: keepers come first."""
@@ -674,9 +702,6 @@ class Failover:
         return Ending(status=1, message=f"no rank is left: {'; '.join(list(events)[-3:])}{more}", lost=True)
 
     def _decide(self, before: Decision) -> Write:
-        if self._placement == "steps":  # the other ranks would wait for the dead one within the program's libraries
-            first = next(iter(self._dead.values()))
-            return _end_job(before.generation, Ending(status=1, message=first.what_happened(), lost=True))
         result = poisoned(self._dead.values()) or decide(
             before,
             self._dead.keys(),

@@ -90,7 +90,7 @@ class HostInventory:
     entered: Epoch = -1
 
     def encode(self) -> bytes:
-        """Return the value of a key ``gen/<g>/holds/<host>``."""
+        """Return the value of a key ``|holds/<g>/<host>``."""
         # By column, which is shorter and faster than a list for each range.
         rows = [(found.tasks.start, len(found.tasks), *found[1:]) for found in self.snapshots]
         columns = list(zip(*rows, strict=True))

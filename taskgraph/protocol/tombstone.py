@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from enum import Enum
+from itertools import starmap
 from typing import NamedTuple
 
 from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.protocol.task_ranges import tasks_of, to_ranges
 
 STOPPED_S = 2.0
 """A rank whose process has been stopped for this long, in seconds, is dead, unless a debugger holds it."""
@@ -74,7 +76,8 @@ class Tombstone:
 
     def encode(self) -> bytes:
         """Return the value of the keys ``dead/<rank>``."""
-        fields = [list(self.ranks), self.evidence.value, self.reporter, self.detail, self.died_at, self.working]
+        ranks = [(some.start, some.stop) for some in to_ranges(self.ranks)]  # the key of each rank has them all
+        fields = [ranks, self.evidence.value, self.reporter, self.detail, self.died_at, self.working]
         return json.dumps(fields).encode()
 
     @classmethod
@@ -83,7 +86,7 @@ class Tombstone:
         try:
             ranks, evidence, reporter, detail, at, working = json.loads(value)
             work = None if working is None else RunningCode(*map(int, working))
-            return cls(tuple(map(int, ranks)), Evidence(evidence), str(reporter), str(detail), float(at), work)
+            return cls(tasks_of(starmap(range, ranks)), Evidence(evidence), str(reporter), str(detail), float(at), work)
         except (TypeError, ValueError) as error:
             raise ValueError(f"not a tombstone: {value[:80]!r}") from error
 

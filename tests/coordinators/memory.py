@@ -125,6 +125,9 @@ class MemoryCoordinator:
             news.clear()
             return events
 
+    def watch_inventories(self) -> None:
+        """Do nothing: this watch has all keys."""
+
     def wake(self) -> None:
         """Make a waiting `events` return at once with the events so far. If none is waiting, the next call returns."""
         with self._store.changed:

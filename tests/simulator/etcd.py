@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from taskgraph.protocol import etcd_keys, outage
-from taskgraph.protocol.etcd_keys import Write
+from taskgraph.protocol.etcd_keys import INVENTORIES, Write
 from tests.simulator.parts import Sidecar
 from tests.simulator.schedules import Kind, Moment
 
@@ -113,6 +113,13 @@ class Etcd:
         self._watchers.append(watcher)
         self._read_anew(watcher)
 
+    def watch_inventories(self, sidecar: Sidecar) -> None:
+        """Extend the watch of a sidecar to the inventories: it reads everything again."""
+        sidecar.watches_inventories = True
+        watcher = next(watcher for watcher in self._watchers if watcher.sidecar is sidecar)
+        watcher.revision = None
+        self._read_anew(watcher)
+
     def _connect(self, watcher: Watcher) -> None:
         """Resume a watch after the last revision that it has delivered, as soon as it can reach etcd."""
         world, sidecar = self._world, watcher.sidecar
@@ -138,6 +145,10 @@ class Etcd:
 
     def _tell(self, watcher: Watcher, batch: Batch | None, everything: Keys | None, revision: int) -> None:
         world, sidecar = self._world, watcher.sidecar
+        if not sidecar.watches_inventories:
+            if batch and all(key.startswith(INVENTORIES) for key, _ in batch):
+                return
+            everything = everything and {key: value for key, value in everything.items() if key < INVENTORIES}
         is_put_back = batch is not None and all(etcd_keys.is_put_back(key) for key, _ in batch)
         at = max(sidecar.watch_at + 1e-6, world.now + world.delay(0.7), self.down_until, sidecar.host.cut_until)
         if self._is_killed and not is_put_back:
@@ -181,7 +192,7 @@ class Etcd:
         if world.rng.random() < 0.03:  # the answer is lost: the sidecar repeats a transaction that was executed
             world.after(world.delay(3), self._try_again, sidecar, write, answer)
             return
-        is_put_back = all(map(etcd_keys.is_put_back, write.entries))
+        is_put_back = all(etcd_keys.is_put_back(key, sidecar.watches_inventories) for key in write.entries)
         term, logged_in = self._term, 0.0 if is_put_back else max(0.0, self._logged_at() - world.now)
 
         def answered() -> None:

@@ -97,6 +97,7 @@ class Sidecar:
     seen: int = 0
     asleep_until: float = 0.0
     was_suspended: bool = False
+    watches_inventories: bool = False
 
     @property
     def runs(self) -> bool:

@@ -6,6 +6,8 @@ import random
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from taskgraph.protocol.failover import DECIDERS
+
 
 class Kind(Enum):
     """The kinds of faults."""
@@ -98,6 +100,7 @@ class Schedule:
     mismatch_at: int = -1
     mismatch_is_quiet: bool = False
     checkpoint_every: int = 0
+    deciders: int = DECIDERS
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -119,6 +122,7 @@ class Schedule:
             f"{f', checkpoint_every={self.checkpoint_every}' if self.checkpoint_every else ''}"
             f"{f', a mismatched graph from epoch {self.mismatch_at}' if self.mismatch_at >= 0 else ''}"
             f"{', which blocks no task' if self.mismatch_is_quiet else ''}"
+            f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
 
@@ -130,7 +134,11 @@ _MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
 
 
 def schedule(seed: int) -> Schedule:
-    """Return the schedule of a seed."""
+    """Return the schedule of a seed. These jobs are so small that all sidecars would get the inventories."""
+    return replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
+
+
+def _drawn(seed: int) -> Schedule:
     rng = random.Random(seed)
     hosts = rng.randint(2, 5)
     epochs = rng.randint(3, 8)

@@ -72,6 +72,8 @@ class Sidecars:
             else:
                 self._take_life(sidecar, dict(batch), partial=True)
                 self.obey(sidecar, sidecar.failover.process(self._read(batch)))
+        if sidecar.failover.decides and not sidecar.watches_inventories:
+            world.etcd.watch_inventories(sidecar)
 
     def _read(self, batch: Iterable[tuple[str, bytes | None]]) -> list[JobEvent]:
         read = [decode_deleted_key(key) if value is None else self._world.decode(key, value) for key, value in batch]

@@ -136,8 +136,10 @@ class World:
             backups=plan.backups,
             placement=plan.placement,  # type: ignore[arg-type]
             lease_s=LEASE / MS,
+            deciders=plan.deciders,
         )
         sidecar = Sidecar(who, host, rank, failover, job_end.first_state(who))
+        sidecar.watches_inventories = plan.hosts + plan.ranks_per_host <= plan.deciders
         self.all_sidecars.append(sidecar)
         self.etcd.watch(sidecar)
         return sidecar

@@ -94,6 +94,7 @@ class Recovery:
         self.has_reported = False
         """Whether `report_dead` was called. A process that has ended stays dead, but a silent host may come back."""
         self._retry_at = 0.0
+        self._told: Tombstone | None = None
 
     @property
     def tombstones(self) -> dict[Rank, Tombstone]:
@@ -165,8 +166,11 @@ class Recovery:
 
     def _notify(self, events: Iterable[JobEvent | None]) -> None:
         for record in events:
-            if isinstance(record, RankDead) and record.rank not in self._failover.tombstones:
-                self._listener.on_tombstone(record.tombstone)
+            if isinstance(record, RankDead):
+                # The key of each rank of a lost host has the same tombstone.
+                if record.tombstone != self._told and not self._failover.has_tombstone(record.rank):
+                    self._told = record.tombstone
+                    self._listener.on_tombstone(record.tombstone)
             elif isinstance(record, Checkpoints):
                 self._listener.on_checkpoint(record)
             elif isinstance(record, JobRequest):
@@ -174,6 +178,8 @@ class Recovery:
 
     def run_once(self, coordinator: Coordinator) -> float:
         """Do what is due in etcd. Return the seconds until the next action is due."""
+        if self._failover.decides:
+            coordinator.watch_inventories()
         while self._reported:
             self._execute(self._failover.report_dead(*self._reported.popleft()))
         self._execute(self._failover.ranks_stopped(self._all_stopped()))
