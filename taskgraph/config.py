@@ -175,13 +175,14 @@ class Config:
     etcd_key: str | None = None
     """File with the key of the client certificate (PEM)."""
     etcd_timeout_s: float = 10.0
-    """How long to wait for etcd at the start, in seconds, 0.1 to 3600."""
+    """How long to wait for an answer of etcd at the start, in seconds, 0.1 to 3600."""
     etcd_lost_after_s: float = 60.0
     """How long etcd may be unreachable before the job ends, in seconds, 1 to 86400. For the job's own etcd the limit
     always holds, for a user's etcd only while the job has to recover from a failure. Otherwise a job with a user's etcd
     continues, and ends only when etcd has been unreachable and the job has made no progress for 600 s."""
     lease_s: float = 3.0
-    """A host that has not renewed its lease for so many seconds is declared dead, 2 to 3600."""
+    """A host that has not renewed its lease for so many seconds is declared dead, 2 to 3600. A job takes at least 3 s
+    for each 4,000 ranks."""
     abort_grace_s: float = 5.0
     """How long user code may continue after the job has ended, before it is killed, in seconds, 0 to 3600."""
     stop_timeout_s: float = 60.0

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
+from taskgraph.protocol.crowds import operation_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +31,8 @@ class EtcdAccess:
     """Private key of the client certificate, PEM text."""
     timeout_s: float = 10.0
     """Time limit of one operation in seconds, including all retries and endpoints."""
+    attempt_s: float = 2.0
+    """After so many seconds without an answer the next endpoint is tried."""
 
     @classmethod
     def of_config(cls, config: Config) -> EtcdAccess:
@@ -53,6 +56,10 @@ class EtcdAccess:
     def within(self, timeout_s: float) -> EtcdAccess:
         """Return the same access with another time limit for each operation."""
         return replace(self, timeout_s=timeout_s)
+
+    def for_sidecar(self, ranks: int) -> EtcdAccess:
+        """Return the same access with the time limits of a sidecar in a job of so many ranks."""
+        return replace(self, timeout_s=operation_s(ranks), attempt_s=operation_s(ranks))
 
     def encode(self) -> str:
         """Return the access as JSON, with the secrets in plain text."""

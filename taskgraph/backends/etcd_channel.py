@@ -34,7 +34,6 @@ from taskgraph.protocol import outage
 
 log = logging.getLogger(__name__)
 
-ATTEMPT_S = 2.0  # after this time without an answer the next endpoint is tried
 LONGEST_PAUSE_S = 0.5
 
 _OPTIONS = [
@@ -273,7 +272,7 @@ class EtcdChannel:
     def _attempt(self, endpoint: Endpoint, method: str, request: Any, end: float) -> Any:
         if self._closed.is_set():
             raise CoordinatorError(f"the connection to etcd is closed: cannot call {method}")
-        timeout = max(0.05, min(ATTEMPT_S, end - time.monotonic()))
+        timeout = max(0.05, min(self._access.attempt_s, end - time.monotonic()))
         try:
             metadata = self.metadata(endpoint, timeout)
             function = endpoint.method(method)

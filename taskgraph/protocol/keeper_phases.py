@@ -108,6 +108,8 @@ _CHANGES: dict[tuple[KeeperPhase, Fact], tuple[KeeperPhase, tuple[KeeperAction, 
 TABLE = {(phase, fact): _CHANGES.get((phase, fact), (phase, ())) for phase in KeeperPhase for fact in Fact}
 
 
+LONGEST_START_S = 600.0
+"""How long a keeper or an etcd that runs may take to start, in seconds: its files may be on a slow file system."""
 HOLD_S = 120.0
 """How long a host keeps its snapshots if nothing shows whether there will be a next attempt, in seconds."""
 

@@ -64,6 +64,11 @@ class HostDir:
         return self.path / "keeper"
 
     @property
+    def keeper_ready(self) -> Path:
+        """Exists once a keeper has loaded all its code."""
+        return self.path / "keeper.ready"
+
+    @property
     def keeper_lock(self) -> Path:
         """Locked as long as a keeper lives, so that there is only one."""
         return self.path / "keeper.lock"

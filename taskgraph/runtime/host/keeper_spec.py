@@ -27,6 +27,8 @@ class KeeperSpec:
         The host of the keeper.
     ranks
         The ranks of that host, in the order of their lines in the rank status.
+    job_ranks
+        The number of ranks on all hosts.
     backups, placement
         The options of the job.
     lease_s
@@ -63,6 +65,7 @@ class KeeperSpec:
     placement: Placement
     lease_s: float
     abort_grace_s: float
+    job_ranks: int = 1
     etcd_lost_after_s: float = 60.0
     launcher: tuple[Process, ...] = ()
     etcd: EtcdPart = "none"

@@ -22,12 +22,12 @@ from taskgraph.backends.etcd_server import EtcdServer
 from taskgraph.backends.files import lock, write_atomically, write_process
 from taskgraph.backends.processes import Process
 from taskgraph.errors import CoordinatorError, UsageError
+from taskgraph.protocol.keeper_phases import LONGEST_START_S
 from taskgraph.runtime.host.directory import machine, remove_private
 from taskgraph.runtime.host.user_directory import check_private, remove_if_empty
 
 log = logging.getLogger(__name__)
 
-_START_S = 10.0
 _RESTART_S = 5.0
 _PAUSE_S = 1.0
 
@@ -49,6 +49,7 @@ class EtcdKeeping:
         self._lock: int | None = None
         self._server: EtcdServer | None = None
         self._not_before = -math.inf
+        self._restart_s = _RESTART_S
 
     @property
     def holds(self) -> bool:
@@ -78,7 +79,7 @@ class EtcdKeeping:
             if server is None:
                 raise UsageError(f"{self._data} is in use: another keeper of this machine runs the etcd of this run")
             return server.access()
-        return self._run(self._recorded(), _START_S, addresses).access()
+        return self._run(self._recorded(), LONGEST_START_S, addresses).access()
 
     def poll(self) -> Process | None:
         """Check that etcd runs. Restart it if it has ended, and take it over if its keeper has ended.
@@ -97,10 +98,11 @@ class EtcdKeeping:
             return None
         log.warning("the etcd of this job has ended: restarting it on its data")
         try:
-            return self._run(server, _RESTART_S, ()).process
+            return self._run(server, self._restart_s, ()).process
         except (CoordinatorError, UsageError) as error:
             log.error("the etcd of this job does not restart: %s", error)
             self._not_before = time.monotonic() + _PAUSE_S
+            self._restart_s = min(2 * self._restart_s, LONGEST_START_S)
             return None
 
     def end(self) -> None:

@@ -9,12 +9,14 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.files import lock, open_private, read_process, write_atomically
 from taskgraph.backends.launcher import LAUNCHERS_OWN
-from taskgraph.backends.processes import Process, alive, all_processes, unbound
+from taskgraph.backends.processes import Condition, Process, alive, all_processes, condition, unbound
+from taskgraph.protocol.keeper_phases import LONGEST_START_S
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
 
@@ -43,6 +45,17 @@ def find_keepers(directory: HostDir) -> list[Process]:
             if words <= set(Path(f"/proc/{process.pid}/cmdline").read_bytes().split(b"\0")):
                 found.append(process)
     return found
+
+
+def wait_while_keeper_starts(directory: HostDir, file: Path) -> None:
+    """Wait for a file that the keeper writes at its start. Return without it if no keeper runs, or if it has failed."""
+    began = looked_at = time.monotonic()
+    while not file.exists() and not directory.problem.exists():
+        if (now := time.monotonic()) > looked_at + 1.0:
+            if now > began + LONGEST_START_S or Condition.RUNNING not in map(condition, find_keepers(directory)):
+                return
+            looked_at = now
+        time.sleep(0.005)
 
 
 class KeeperGuard:

@@ -60,7 +60,6 @@ log = logging.getLogger(__name__)
 _LOOK_S = 0.5
 _RELEASE_S = 1.0
 _EXIT_S = 0.5
-_OPERATION_S = 2.0
 _MOST_BUGS = 20
 _BUG_WAIT_S = 0.1
 
@@ -104,6 +103,8 @@ class Keeper:
         remove_empty_sessions(tempfile.gettempdir())
         remove_lone_segments()
         import_module("taskgraph.backends.etcd")  # only now: importing gRPC takes longer than starting an etcd
+        with contextlib.suppress(OSError):  # the directory is gone or full
+            write_atomically(self._directory.keeper_ready, "")
         for _ in range(_MOST_BUGS):
             try:
                 while not self._run_once():
@@ -353,7 +354,7 @@ class Keeper:
     def _coordinator(self, access: EtcdAccess) -> Coordinator:
         from taskgraph.backends.etcd import EtcdCoordinator
 
-        return EtcdCoordinator(access.within(_OPERATION_S), self._spec.job, self._spec.attempt_id)
+        return EtcdCoordinator(access.for_sidecar(self._spec.job_ranks), self._spec.job, self._spec.attempt_id)
 
     def _on_end(self, ending: Ending, failover: Failover) -> None:
         """Receive the end of the job; called in the sidecar's thread."""

@@ -15,7 +15,7 @@ from taskgraph.config import Config
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition, Pulse
-from taskgraph.runtime.start.site import Site
+from taskgraph.runtime.start.site import Site, from_all
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -30,7 +30,7 @@ def open_ledger(communicator: Intracomm, site: Site, decision: Decision) -> tupl
     attempt = site.attempt
     is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
     own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
-    ledger, crowding = next(filter(None, communicator.allgather(own)), (None, 1)) if attempt else (None, 1)
+    ledger, crowding = next(filter(None, from_all(communicator, own)), (None, 1)) if attempt else (None, 1)
     load = decision.layout.load * crowding
     if ledger is None:
         return Ledger(load, load, at=time.time()), crowding

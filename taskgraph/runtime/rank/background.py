@@ -18,6 +18,7 @@ from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Epoch, Generation, Rank, SidecarId
+from taskgraph.protocol import crowds
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, without_result
 from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
@@ -122,9 +123,8 @@ class BackgroundThreads:
         self._is_pausing = False
         self.account = Account(config, site, decision, ledger, crowding, self._position)
         sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
-        self._failover = Failover(
-            sidecar_id, backups=config.backups, placement=config.placement, lease_s=config.lease_s
-        )
+        lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
+        self._failover = Failover(sidecar_id, backups=config.backups, placement=config.placement, lease_s=lease_s)
         self.timeline = Timeline(site.rank, decision)
         self._peer_watch = PeerProcessWatch(directory, site.index, self._report_dead)
         self.listener = RankListener(

@@ -59,7 +59,7 @@ from taskgraph.runtime.start.handover import hand_over
 from taskgraph.runtime.start.late import naming_late_ranks
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
-from taskgraph.runtime.start.site import ROOT, Site, StartFailed, lost_ranks, meet, together
+from taskgraph.runtime.start.site import ROOT, Site, StartFailed, from_all, lost_ranks, meet, together
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.task_files import TaskFiles
@@ -70,9 +70,6 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 log = logging.getLogger(__name__)
-
-_OPERATION_S = 2.0
-"""Time limit for one operation of a sidecar in etcd, in seconds. The sidecar tries again."""
 
 _TELL_S = 10.0
 """How long ranks wait at most until one has printed that a rank was lost at the start, in seconds."""
@@ -213,7 +210,7 @@ def _run(
         if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
             own = resume_point.decision.layout.primaries_of(site.rank)
             compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
-            together(communicator, partial(compare, communicator.allgather))
+            together(communicator, partial(compare, partial(from_all, communicator)))
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
@@ -221,7 +218,7 @@ def _run(
         ledger, crowding = open_ledger(communicator, site, decision)
         if definition.joined is not None:
             definition.joined(communicator, site.local, directory)
-        decision = begin(communicator, config, site, coordinator, decision, resume_point.newest)
+        decision = begin(communicator, config, site, directory, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
@@ -243,7 +240,7 @@ def _join(job: str, site: Site, access: EtcdAccess) -> EtcdCoordinator:
     if site.rank == ROOT:
         with closing(EtcdCoordinator(access, job)) as patient:
             patient.claim(site.attempt_id)
-    return EtcdCoordinator(access.within(_OPERATION_S), job, site.attempt_id)
+    return EtcdCoordinator(access.for_sidecar(len(site.hosts)), job, site.attempt_id)
 
 
 def _checkpointing(

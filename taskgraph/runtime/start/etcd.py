@@ -13,7 +13,8 @@ from taskgraph.config import Config
 from taskgraph.errors import CoordinatorError
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.etcd_file import share_etcd_access, wait_for_etcd
-from taskgraph.runtime.start.site import ROOT, Site, together
+from taskgraph.runtime.keeper.guard import wait_while_keeper_starts
+from taskgraph.runtime.start.site import ROOT, Site, from_all, together
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -39,7 +40,7 @@ def find_etcd(communicator: Intracomm, config: Config, site: Site, directory: Ho
             return None
         if config.etcd:
             return EtcdAccess.of_config(config)
-        return wait_for_etcd(directory, config.etcd_timeout_s)
+        return own_etcd(directory, config)
 
     found = together(communicator, find)
     access: EtcdAccess = communicator.bcast(found, root=ROOT)
@@ -48,6 +49,12 @@ def find_etcd(communicator: Intracomm, config: Config, site: Site, directory: Ho
     if site.rank == site.local[0] and (config.etcd or site.host != site.hosts[ROOT]):
         share_etcd_access(directory, access)
     return access
+
+
+def own_etcd(directory: HostDir, config: Config) -> EtcdAccess:
+    """Wait until the keeper of this host has started the job's etcd. The errors are those of `wait_for_etcd`."""
+    wait_while_keeper_starts(directory, directory.etcd_access)
+    return wait_for_etcd(directory, config.etcd_timeout_s)
 
 
 def _from_here(communicator: Intracomm, access: EtcdAccess, site: Site) -> EtcdAccess:
@@ -66,7 +73,7 @@ def _from_here(communicator: Intracomm, access: EtcdAccess, site: Site) -> EtcdA
             )
         return found
 
-    chosen = communicator.allgather(together(communicator, choose))[first]
+    chosen = from_all(communicator, together(communicator, choose))[first]
     if site.rank == ROOT:
         log.info("the etcd of this job has one member, on %s: if that machine is lost, the job ends", site.host)
     return replace(access, endpoints=chosen)

@@ -20,22 +20,25 @@ from taskgraph.backends.slots import SlotDir
 from taskgraph.config import Config
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Host
-from taskgraph.protocol import etcd_keys
+from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.etcd_keys import HOSTS
 from taskgraph.protocol.placement import Layout, assign
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.runtime.host.directory import HostDir
-from taskgraph.runtime.host.etcd_file import wait_for_etcd
 from taskgraph.runtime.host.keeper_spec import EtcdPart, KeeperSpec
 from taskgraph.runtime.host.roster import add_rank
-from taskgraph.runtime.keeper.guard import start_keeper
+from taskgraph.runtime.keeper.guard import start_keeper, wait_while_keeper_starts
+from taskgraph.runtime.start.etcd import own_etcd
 from taskgraph.runtime.start.inheritance import inherit, pass_on, remove_cancelled
-from taskgraph.runtime.start.site import ROOT, Site, together
+from taskgraph.runtime.start.site import ROOT, Site, from_all, together
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from taskgraph.backends.etcd import EtcdCoordinator
+    from taskgraph.backends.etcd_watch import View
 
 log = logging.getLogger(__name__)
 
@@ -85,14 +88,14 @@ def prepare_host(
         start_keeper(directory, _spec(config, site))
         return os.fspath(directory.path)
 
-    path = communicator.allgather(together(communicator, make))[first]
+    path = from_all(communicator, together(communicator, make))[first]
 
     def wait_for_turn() -> None:
         """Do what can be done while the attempt before this one still runs, and wait until it has paused."""
         etcd_bridge.load()
         if site.attempt is not None and site.attempt.is_held:
             if site.rank == ROOT and not config.etcd:
-                wait_for_etcd(HostDir.open(path), config.etcd_timeout_s)
+                own_etcd(HostDir.open(path), config)
             if site.rank == site.machines.index(site.machines[site.rank]):
                 site.attempt.wait_until_released()
 
@@ -110,7 +113,7 @@ def prepare_host(
 
     if site.attempt is not None and site.attempt.number:
         together(communicator, wait_for_turn)
-    everywhere = communicator.allgather(together(communicator, fill))
+    everywhere = from_all(communicator, together(communicator, fill))
 
     def join() -> HostDir:
         directory = HostDir.open(path)
@@ -132,7 +135,8 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
         ranks=site.local,
         backups=config.backups,
         placement=config.placement,
-        lease_s=config.lease_s,
+        lease_s=crowds.lease_s(config.lease_s, len(site.hosts)),
+        job_ranks=len(site.hosts),
         abort_grace_s=config.abort_grace_s,
         etcd_lost_after_s=config.etcd_lost_after_s,
         launcher=launched_by,
@@ -167,11 +171,14 @@ def begin(
     communicator: Intracomm,
     config: Config,
     site: Site,
-    coordinator: Coordinator,
+    directory: HostDir,
+    coordinator: EtcdCoordinator,
     decision: Decision,
     newest: Name | None,
 ) -> Decision:
     """Write the first decision to etcd once every host holds its lease. Return the decision.
+
+    Only the root reads the keys of the job. The watch of each rank goes on from there.
 
     Parameters
     ----------
@@ -183,23 +190,32 @@ def begin(
     StartFailed
     """
 
-    def write() -> None:
-        if site.rank == ROOT:
-            _wait_for_hosts(coordinator, set(site.hosts), config.etcd_timeout_s)
-            first = etcd_keys.begin_generation(decision, newest)
-            coordinator.write(first.entries, absent=first.absent)
+    def wait_for_keeper() -> None:
+        if site.index == 0:
+            wait_while_keeper_starts(directory, directory.keeper_ready)
 
-    together(communicator, write)
+    def write() -> View | None:
+        if site.rank != ROOT:
+            return None
+        _wait_for_hosts(coordinator, set(site.hosts), config.etcd_timeout_s)
+        first = etcd_keys.begin_generation(decision, newest)
+        coordinator.write(first.entries, absent=first.absent)
+        return coordinator.view()
+
+    together(communicator, wait_for_keeper)
+    coordinator.watch_from(communicator.bcast(together(communicator, write), root=ROOT), crowds.turn_s(site.rank))
     if site.attempt is not None:
         site.attempt.resumed(decision.boundary, decision.why)
     return decision
 
 
 def _wait_for_hosts(coordinator: Coordinator, hosts: set[Host], timeout_s: float) -> None:
-    """Wait until every keeper holds its lease: a host without a lease counts as lost."""
-    deadline = time.monotonic() + timeout_s
+    """Wait until every keeper holds its lease: a host without a lease counts as lost. Each gets `timeout_s` anew."""
+    deadline, fewest = time.monotonic() + timeout_s, len(hosts)
     while missing := hosts - {key.removeprefix(HOSTS) for key in coordinator.read(HOSTS)}:
-        if time.monotonic() > deadline:
+        if len(missing) < fewest:
+            deadline, fewest = time.monotonic() + timeout_s, len(missing)
+        elif time.monotonic() > deadline:
             names = ", ".join(sorted(missing))
             raise CoordinatorError(f"the keepers of {names} did not connect to etcd within {timeout_s:.1f} s")
         time.sleep(0.005)

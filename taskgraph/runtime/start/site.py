@@ -9,7 +9,8 @@ import pickle
 import secrets
 import socket
 import time
-from collections.abc import Callable
+from array import array
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import cached_property
@@ -20,6 +21,7 @@ from taskgraph.config import Config
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Host, Rank
 from taskgraph.protocol.placement import on_node
+from taskgraph.protocol.task_ranges import runs, spread
 from taskgraph.runtime.host.directory import machine
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
@@ -112,7 +114,8 @@ class Site:
     @cached_property
     def local(self) -> tuple[Rank, ...]:
         """The ranks of this host."""
-        return tuple(rank for rank, host in enumerate(self.hosts) if host == self.host)
+        own = self.host
+        return tuple(rank for rank, host in enumerate(self.hosts) if host == own)
 
     @property
     def index(self) -> int:
@@ -145,18 +148,29 @@ def together(communicator: Intracomm, step: Callable[[], T]) -> T:
     except Exception as error:  # this rank must still take part in the exchange below, or the others wait forever
         log.exception("a step of the start failed")
         failed = f"{type(error).__name__}: {error}"
-    _doze(communicator)
-    for rank, message in enumerate(communicator.allgather(failed)):
-        if message is not None:
-            raise StartFailed(message, rank)
+    if _is_anywhere(communicator, failed is not None):
+        for rank, message in enumerate(from_all(communicator, failed)):
+            if message is not None:
+                raise StartFailed(message, rank)
     return result
 
 
-def _doze(communicator: Intracomm) -> None:
+def _is_anywhere(communicator: Intracomm, is_here: bool) -> bool:
     """Wait for all ranks, asleep: MPI's own wait would occupy the cores that keeper and etcd need to start."""
-    arrived = communicator.Ibarrier()
+    from mpi4py import MPI
+
+    flag = array("i", [is_here])
+    arrived = communicator.Iallreduce(MPI.IN_PLACE, flag, MPI.MAX)
     while not arrived.Test():
         time.sleep(_NAP_S)
+    return bool(flag[0])
+
+
+def from_all(communicator: Intracomm, value: T) -> list[T]:
+    """Return the value of each rank, like ``allgather``. Equal values of neighboring ranks are sent once, and shared."""
+    values = communicator.gather(value, root=ROOT)
+    counted = [(len(ranks), one) for ranks, one in runs(values or ())]
+    return list(spread(communicator.bcast(counted, root=ROOT)))
 
 
 def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | None, job: int) -> Site:
@@ -170,23 +184,20 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
     """
     _require_everyone(communicator)
     rank = communicator.rank
-    mine = ((socket.gethostname(), config.node), machine(), _options(config))
-    all_of_them = communicator.allgather(mine)
-    fresh: str = communicator.bcast(secrets.token_hex(8) if rank == ROOT else None, root=ROOT)
-
-    beside_supervisor = communicator.allgather(attempt is not None and attempt.supervisor() is not None)
+    mine = (socket.gethostname(), config.node), machine(), attempt is not None and attempt.supervisor() is not None
+    places, machines, beside_supervisor = zip(*from_all(communicator, mine), strict=True)
+    options = _options(config)
+    fresh, of_root = communicator.bcast((secrets.token_hex(8), options), root=ROOT)
 
     def compare() -> Site:
-        for other, (_, _, options) in enumerate(all_of_them):
-            _compare(all_of_them[ROOT][2], options, other)
-        machines = tuple(where for _, where, _ in all_of_them)
+        _compare(of_root, options, rank)
         if attempt is not None and not any(beside_supervisor):
             raise UsageError(
                 "no rank runs on the machine of 'taskgraph run', which therefore cannot see how the job ends: add that "
                 "machine to the hosts, or start 'taskgraph run' on one of them"
             )
         attempt_id = fresh if attempt is None else attempt.attempt_id
-        hosts = _hosts(config, [place for place, _, _ in all_of_them])
+        hosts = _hosts(config, places)
         home = machines[beside_supervisor.index(True) if attempt is not None else ROOT]
         return Site(rank, attempt_id, hosts, machines, attempt, job, home)
 
@@ -226,7 +237,7 @@ def _compare(root: dict[str, str], other: dict[str, str], rank: Rank) -> None:
             )
 
 
-def _hosts(config: Config, places: list[tuple[str, str | None]]) -> tuple[Host, ...]:
+def _hosts(config: Config, places: Sequence[tuple[str, str | None]]) -> tuple[Host, ...]:
     """Return the host of each rank, from the name of its machine and its node. The first rank of a host names that."""
     size = config.ranks_per_host
     names = [name if size is None else f"{name}.{rank // size}" for rank, (name, _) in enumerate(places)]

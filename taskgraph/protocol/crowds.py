@@ -1,0 +1,26 @@
+"""The limits that grow with the ranks of a job, because one etcd serves them all.
+
+An event goes to every sidecar, and other calls wait meanwhile. ``benchmarks/scale.py`` measures for how long.
+"""
+
+from __future__ import annotations
+
+from taskgraph.ids import Rank
+
+RANKS_PER_S = 2000
+"""So many ranks connect to etcd in a second."""
+
+
+def turn_s(rank: Rank) -> float:
+    """Return how long a rank waits before it connects, in seconds. It runs meanwhile, and misses no event."""
+    return rank / RANKS_PER_S
+
+
+def operation_s(ranks: int) -> float:
+    """Return the time limit for one call of a sidecar, in seconds. The sidecar tries again."""
+    return max(2.0, ranks / RANKS_PER_S)
+
+
+def lease_s(configured_s: float, ranks: int) -> float:
+    """Return the time of a lease, in seconds. It is renewed after a third, and the rest is enough for a slow call."""
+    return max(configured_s, 1.5 * ranks / RANKS_PER_S)
