@@ -261,7 +261,8 @@ def _flags(directory: Path, address: str) -> list[str]:
         # A single member waits for one election timeout before it elects itself, which takes most of the start.
         *("--heartbeat-interval", "20", "--election-timeout", "100"),
         *("--max-txn-ops", "10000", "--max-request-bytes", str(10 << 20)),
-        *("--auto-compaction-mode", "revision", "--auto-compaction-retention", "100000"),
+        # Most revisions are statuses of hosts. Ten times as many would fill most of etcd's 2 GiB at 16,000 ranks.
+        *("--auto-compaction-mode", "revision", "--auto-compaction-retention", "10000"),
         *_quota(),
     ]
 

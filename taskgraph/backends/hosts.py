@@ -84,7 +84,8 @@ class ListedHosts:
         slots = self.read()
         if running is None:
             return slots
-        unknown = [host for host in slots if host not in running and not is_this_machine(host)]
+        known = set(running)
+        unknown = [host for host in slots if host not in known and not is_this_machine(host)]
         silent = set(unknown).difference(self.living(unknown) if unknown else ())
         return {host: count for host, count in slots.items() if host not in silent}
 

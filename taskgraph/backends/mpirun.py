@@ -211,13 +211,13 @@ def srun_line(
 ) -> list[str]:
     """Return the command by which Slurm itself starts ranks. Each death ends all of them."""
     counts = set(ranks_of.values())
-    each_rank = [host for host, ranks in ranks_of.items() for _ in range(ranks)]
     if len(counts) == 1:
         places = [f"--nodes={len(ranks_of)}", f"--nodelist={','.join(ranks_of)}", f"--ntasks-per-node={counts.pop()}"]
     else:
-        places = ["--distribution=arbitrary", f"--nodelist={','.join(each_rank)}"]
+        repeated = ",".join(f"{host}*{ranks}" for host, ranks in ranks_of.items())  # an argument has at most 128 KiB
+        places = ["--distribution=arbitrary", f"--nodelist={repeated}"]
     ours = ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", f"--cpus-per-task={threads}"]
-    return [srun, *ours, f"--ntasks={len(each_rank)}", *places, *options, *program]
+    return [srun, *ours, f"--ntasks={sum(ranks_of.values())}", *places, *options, *program]
 
 
 def keeps_children(where: Where, options: Sequence[str], environ: Mapping[str, str]) -> bool:

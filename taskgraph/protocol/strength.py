@@ -8,7 +8,9 @@
 
 from __future__ import annotations
 
+import heapq
 import itertools
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -52,8 +54,24 @@ class Plan:
 
 def is_same_host(name: str, other: str) -> bool:
     """Return True if two names mean one host. One of them may lack the domain, or have a user or a node."""
-    short, long = sorted((without_node(one).rpartition("@")[2].lower() for one in (name, other)), key=len)
-    return long == short or long.startswith(f"{short}.")
+    return bool(same_hosts([name], [other])[name])
+
+
+def same_hosts(hosts: Iterable[str], names: Iterable[str]) -> dict[str, list[str]]:
+    """Return for each host the names that mean it (`is_same_host`), without comparing each pair."""
+    exact, longer = defaultdict[str, list[str]](list), defaultdict[str, list[str]](list)
+    for name in names:
+        *shorter, whole = _spellings(name)
+        exact[whole].append(name)
+        for spelling in shorter:
+            longer[spelling].append(name)
+    found = {host: _spellings(host) for host in hosts}
+    return {host: [name for one in own for name in exact[one]] + longer[own[-1]] for host, own in found.items()}
+
+
+def _spellings(name: str) -> list[str]:
+    """Return a name with none of its domain, with more and more of it, and with all."""
+    return list(itertools.accumulate(without_node(name).rpartition("@")[2].lower().split("."), "{}.{}".format))
 
 
 def place(
@@ -99,11 +117,15 @@ def place(
     counts = {host: min(before.get(host, 0), room) for host, room in usable.items()}
     left = ranks - sum(counts.values())
     while left > 0 and (free := [host for host in usable if counts[host] < usable[host]]):
-        for host in free[:left] if spreads else free[:1]:
+        for host in free[:left] if spreads else free:
             more = 1 if spreads else min(left, usable[host] - counts[host])
             counts[host], left = counts[host] + more, left - more
+    crowding = [((counts[host] + 1) / room, at, host) for at, (host, room) in enumerate(usable.items())]
+    heapq.heapify(crowding)
     for _ in range(left if needs_all and usable else 0):
-        counts[min(usable, key=lambda host: (counts[host] + 1) / usable[host])] += 1
+        _, at, host = crowding[0]
+        counts[host] += 1
+        heapq.heapreplace(crowding, ((counts[host] + 1) / usable[host], at, host))
     return Plan({host: count for host, count in counts.items() if count}, slots)
 
 

@@ -21,9 +21,8 @@ from taskgraph.backends.network import fast_devices, forced_transport, lost_to_u
 from taskgraph.backends.preload import preloading
 from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.errors import UsageError
-from taskgraph.protocol.placement import without_node
 from taskgraph.protocol.pulse import Pulse
-from taskgraph.protocol.strength import SUSPECT, Plan, is_same_host, place
+from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 
@@ -150,7 +149,7 @@ class Launch:
             spares, text = others[len(others) - self.spares :], str(self.spares)
             is_possible = self.spares <= min(len(others), len(hosts) - 1)
         else:
-            spares = [host for host in others if any(is_same_host(host, name) for name in self.spares)]
+            spares = [host for host, names in same_hosts(others, self.spares).items() if names]
             text, is_possible = ",".join(self.spares), len(set(self.spares)) == len(spares) < len(hosts)
         if not is_possible:
             raise UsageError(
@@ -188,11 +187,11 @@ class Launch:
         running
             The hosts that have live ranks.
         """
-        alive = [host for host in before.ranks_of if any(is_same_host(host, without_node(name)) for name in running)]
+        alive = [host for host, names in same_hosts(before.ranks_of, running).items() if names]
         can_grow = self.ranks is None and pulse is not None and not needs_all and not pulse.uses_steps
         most = pulse.tasks * pulse.ranks_per_worker if pulse is not None and can_grow else 0
         slots = self.hosts_now(alive)
-        counts = {host: sum(deaths[one] for one in deaths if is_same_host(host, without_node(one))) for host in slots}
+        counts = {host: sum(deaths[one] for one in names) for host, names in same_hosts(slots, deaths).items()}
         needed = () if pulse is not None and pulse.has_copies else alive or before.ranks_of  # for their snapshots
         suspects = [host for host in slots if counts[host] >= SUSPECT and not (host in needed or is_this_machine(host))]
         plan = place(
