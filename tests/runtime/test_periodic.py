@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 from sidecar_bench import ME, RUN, Bench
 
 from taskgraph.errors import UsageError
 from taskgraph.protocol.tombstone import STOPPED_S
-from taskgraph.runtime.sidecar.periodic import HostLease, Show
+from taskgraph.runtime.sidecar.periodic import TICK_S, HostLease, Schedule, Show
+from taskgraph.runtime.watch.sampler import next_sample_s
 from tests.coordinators.memory import MemoryCoordinator
 
 
@@ -98,3 +101,24 @@ def test_a_unit_knows_which_hosts_hold_their_lease(bench: Bench) -> None:
     bench.main.revoke(first)
     sidecar.run_once(0)
     assert sidecar.hosts == frozenset()
+
+
+@pytest.mark.parametrize("began", [0.0, 0.13, 0.49, 7.77])
+def test_ranks_run_their_tasks_at_the_same_times_of_day_and_never_late(bench: Bench, began: float) -> None:
+    ran: list[float] = []
+    bench.clock.now += began
+    task = Show(lambda: ran.append(bench.clock.now + 0.2), print)
+    schedule = Schedule([task], bench.clock, lambda: bench.clock.now + 0.2)
+    while len(ran) < 5:
+        wait_s = schedule.run_once(bench.main, True, 60.0)
+        assert wait_s <= Show.ASK_AGAIN_S
+        bench.pass_time(wait_s + 1e-4)
+    assert all(at % TICK_S < 1e-3 for at in ran[1:])
+
+
+def test_ranks_are_sampled_at_the_same_moments_which_favor_no_part_of_a_period() -> None:
+    starts = [1.8e9 + period / 4 for period in range(2000)]
+    moments = [start + next_sample_s(start, 0.25) for start in starts]
+    assert [start + 0.2 + next_sample_s(start + 0.2, 0.25) for start in starts] == pytest.approx(moments, abs=1e-5)
+    tenths = Counter(int(moment % 0.25 * 40) for moment in moments)
+    assert all(140 < tenths[tenth] < 260 for tenth in range(10))

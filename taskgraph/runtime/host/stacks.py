@@ -28,7 +28,7 @@ from taskgraph.protocol.stacks import shorten
 from taskgraph.runtime.host.directory import HostDir
 
 _SIGNAL = signal.SIGRTMAX - 4  # beside that of `taskgraph._native.exit_guard`
-_LOOK_S, _WRITE_S = 0.25, 0.5
+_LOOK_S, _WRITE_S = 0.5, 0.5
 _STUCK_S = 2.5
 """If a rank has written no status for so many seconds, a library holds its GIL."""
 _PATIENCE_S, _ANSWER_S = 4.0, 6.0
@@ -117,7 +117,7 @@ def _is_stuck(directory: HostDir, index: int, waited_s: float) -> bool:
     try:
         return time.time() - directory.status_of(index).stat().st_mtime > _STUCK_S
     except FileNotFoundError:
-        return waited_s > 3 * _LOOK_S
+        return waited_s > 1.5 * _LOOK_S
 
 
 def ask_for_stacks(coordinator: Coordinator, hosts: int) -> dict[Rank, str]:

@@ -15,6 +15,7 @@ from taskgraph.config import Config
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition, Pulse
+from taskgraph.runtime.sidecar.periodic import TICK_S
 from taskgraph.runtime.start.site import Site, from_all
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class Account:
             self._last_seen = position
             if self._tells:
                 self._tell(position)
-        return PULSE_S
+        return PULSE_S if self._tells or self._decision.layout.primary(0) == self._site.rank else TICK_S
 
     def close(self, position: JobPosition) -> Ledger:
         """Return the ledger. Other code has followed the last steps, so they count only right after a failure."""

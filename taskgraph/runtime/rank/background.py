@@ -155,6 +155,7 @@ class BackgroundThreads:
             recovery=self._recovery,
             on_bug=self._exit_after_bug,
             patience=Patience(own=not config.etcd, lost_after_s=config.etcd_lost_after_s),
+            time_of_day=time.time,
         )
         sources = Sources(
             config=config,

@@ -18,6 +18,8 @@ from taskgraph.protocol.tombstone import STOPPED_S
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.5
+TICK_S = 0.5
+"""A rank wakes this often for its periodic tasks, in seconds, unless it speaks for the job."""
 
 
 class Schedule:
@@ -29,9 +31,18 @@ class Schedule:
         The tasks. Each is due at once.
     clock
         Returns seconds; monotonic.
+    time_of_day
+        Returns the seconds since 1970. With it, tasks run early, at its ticks. So a process wakes once for all its
+        tasks, and all ranks wake at once: else each step of the job would wait for another one.
     """
 
-    def __init__(self, periodic: Sequence[PeriodicTask], clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        periodic: Sequence[PeriodicTask],
+        clock: Callable[[], float],
+        time_of_day: Callable[[], float] | None = None,
+    ) -> None:
+        self._time_of_day = time_of_day
         self._due = dict.fromkeys(periodic, -math.inf)
         self._clock = clock
 
@@ -53,13 +64,18 @@ class Schedule:
             now = self._clock()
             if now >= due:
                 try:
-                    due = now + task.run(coordinator, now)
+                    due = self._at_tick(now, task.run(coordinator, now))
                 except CoordinatorUnreachable as error:
                     log.debug("%s is tried again: %s", type(task).__name__, error)
                     due = now + RETRY_S
                 self._due[task] = due
             limit_s = min(limit_s, due - now)
         return limit_s
+
+    def _at_tick(self, now: float, delay_s: float) -> float:
+        if self._time_of_day is None or delay_s <= 0:
+            return now + delay_s
+        return now + delay_s - (now - self._clock() + self._time_of_day()) % min(delay_s, TICK_S)
 
     def hurry(self) -> None:
         """Make every task due now."""

@@ -67,6 +67,8 @@ class Sidecar:
         When to stop waiting for etcd. None: never.
     clock
         Returns seconds; monotonic.
+    time_of_day
+        See `Schedule`. Keepers have none: they would all call etcd at once.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class Sidecar:
         on_bug: Callable[[Exception], None] | None = None,
         patience: Patience | None = None,
         clock: Callable[[], float] = clock_of_machine,
+        time_of_day: Callable[[], float] | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._sidecar_id = sidecar_id
@@ -92,7 +95,7 @@ class Sidecar:
         self._ran_at = clock()
         self._etcd = EtcdState(patience, rank_status)
         self._end = JobEnd(coordinator, self._etcd, sidecar_id, on_end, on_failure, rank_status)
-        self._schedule = Schedule(periodic, clock)
+        self._schedule = Schedule(periodic, clock, time_of_day)
         self._hosts: frozenset[Host] | None = None
         self._closing = threading.Event()
         self._finishing = threading.Lock()

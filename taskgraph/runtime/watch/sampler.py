@@ -1,4 +1,4 @@
-"""Look at what this rank does, some twenty times a second, and tell the host about once a second.
+"""Look at what this rank does, four times a second, and tell the host about once a second.
 
 A thread needs the GIL to look, and mostly gets it when the program enters a call that waits. So samples alone would
 show a program in pure Python as waiting all the time. The kernel tells whether this thread had to sleep a second time,
@@ -29,7 +29,7 @@ from taskgraph.runtime.worker.worker import Worker
 
 log = logging.getLogger(__name__)
 
-SAMPLE_S = 0.05
+SAMPLE_S = 0.25
 FIRST_SAMPLE_S, FIRST_SAMPLES = 0.02, 400
 """The first samples come faster, so that a job of a few seconds has enough of them."""
 TELL_S = 1.0
@@ -37,9 +37,10 @@ WORK_PER_COST = 1000
 """The time between two looks at the variables is at least so many times what one costs."""
 MOST_TASKS = 4096
 """The variables of so many tasks of a rank are added up."""
-_TIMED_S = 0.25
-"""A boundary that only the samples time counts from this length on."""
-_GOLDEN = (math.sqrt(5) - 1) / 2
+_TIMED_S, _TIMED_SAMPLES = 0.25, 4
+"""A boundary that only the samples time counts from this length on, and from so many samples."""
+_LATE_S = 0.05
+_GOLDEN = round(2**32 * (math.sqrt(5) - 1) / 2)
 _SECOND: dict[Activity, Times] = {
     "computing": Times(computing_s=1),
     "waiting": Times(waiting_s=1),
@@ -113,28 +114,29 @@ class Sampler:
         activity: Activity = "computing"
         try:
             while True:
-                before, due = due, due + self._interval_s()
-                sleeps = _sleeps()
-                time.sleep(max(due - time.monotonic(), 0.001))
+                wait_s = max(next_sample_s(time.time(), self._every_s), 0.001)
+                before, due, sleeps = due, time.monotonic() + wait_s, _sleeps()
+                time.sleep(wait_s)
                 was_held, now = _sleeps() - sleeps > 1, time.monotonic()
                 if self._is_over:
                     return
                 with _racing():
                     activity = self._look(was_held=was_held, in_detail=now >= tell_at)
-                if now - due > SAMPLE_S:  # the samples that were due meanwhile would have been the same
+                if now - due > _LATE_S:  # the samples that were due meanwhile would have been the same
                     due = now
                 self._seconds[activity] += due - before
                 self._samples += 1
                 self._time_boundary(activity, due - before)
                 if now >= tell_at:
                     self.tell()
-                    tell_at = now + min(max(now - began, TELL_S / 4), TELL_S)
+                    every_s = min(max(now - began, TELL_S / 4), TELL_S)
+                    tell_at = time.monotonic() + every_s - time.time() % every_s
         except Exception:
             log.exception("internal error while sampling rank %d; the job goes on", self._rank)
 
-    def _interval_s(self) -> float:
-        """Return the time until the next sample. It varies, or samples could always hit the same part of a step."""
-        return (FIRST_SAMPLE_S if self._samples < FIRST_SAMPLES else SAMPLE_S) * (0.5 + self._samples**2 * _GOLDEN % 1)
+    @property
+    def _every_s(self) -> float:
+        return FIRST_SAMPLE_S if self._samples < FIRST_SAMPLES else SAMPLE_S
 
     def _look(self, *, was_held: bool, in_detail: bool) -> Activity:
         frames = current_frames()
@@ -157,7 +159,8 @@ class Sampler:
         elif activity == "saving":
             cost_s, self._saving_s = 0.0, self._saving_s + seconds
         else:
-            cost_s, self._saving_s = self._saving_s * (self._saving_s >= _TIMED_S), 0.0
+            is_timed = self._saving_s >= max(_TIMED_S, _TIMED_SAMPLES * self._every_s)
+            cost_s, self._saving_s = self._saving_s * is_timed, 0.0
         if cost_s > (0.0 if (costliest := self._costliest) is None else costliest.cost_s):
             event = self._costliest = Event(kind="boundary", at=time.time(), step=self._position().done, cost_s=cost_s)
             if self._longest is None or cost_s > self._longest.cost_s:
@@ -212,6 +215,16 @@ class Sampler:
             boundary=self._longest,
             gaps=tuple(text[:1000] for text in getattr(self._program, "gaps", list)()) * (self._rank == 0),
         )
+
+
+def next_sample_s(now: float, every_s: float) -> float:
+    """Return the seconds from a time of day until the sample in the next period.
+
+    The moment is the same on all ranks, so that they hold up the same step. Its place in the period varies, or samples
+    could always hit the same part of a step.
+    """
+    period = int(now / every_s) + 1
+    return (period + period**2 * _GOLDEN % 2**32 / 2**32) * every_s - now
 
 
 @contextmanager
