@@ -59,6 +59,8 @@ def _import(package: Path) -> Any:
             for module in _modules({stem: raw for stem, raw in descriptors.items() if raw is not None}):
                 sys.modules[module.__name__] = module
                 seeded.append(module.__name__)
+            seeded.append("etcd3.etcdrpc")
+            return _import_stubs(package)
         importlib.import_module("etcd3")
         return importlib.import_module("etcd3.etcdrpc")
     except Exception as error:
@@ -67,6 +69,17 @@ def _import(package: Path) -> Any:
         raise UsageError(
             f"the package etcd3 at {package} cannot be imported ({error}): pip install etcd3==0.12.0"
         ) from error
+
+
+def _import_stubs(package: Path) -> ModuleType:
+    """Import ``etcd3.etcdrpc`` without ``etcd3``: its client is not used, and each rank would open its files."""
+    spec = importlib.util.spec_from_file_location("etcd3.etcdrpc", package / "etcdrpc" / "__init__.py")
+    assert spec is not None
+    assert spec.loader is not None
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    vars(module).update({f"{stem}_pb2": sys.modules[f"{spec.name}.{stem}_pb2"] for stem in _STEMS})
+    spec.loader.exec_module(module)
+    return module
 
 
 def _serialized_descriptor(source: Path) -> bytes | None:

@@ -40,6 +40,16 @@ def test_loading_twice_is_the_same_module():
     assert etcd_bridge.load() is etcd_bridge.load() is sys.modules["etcd3.etcdrpc"]
 
 
+def test_the_client_of_etcd3_is_not_loaded():
+    code = """
+        import sys
+        from taskgraph.backends import etcd_bridge
+        etcd_bridge.load()
+        print("etcd3.client" in sys.modules)
+    """
+    assert run(code) == "False"
+
+
 def test_the_users_own_import_of_etcd3_works_after_it():
     code = """
         from taskgraph.backends import etcd_bridge
