@@ -17,7 +17,7 @@ from typing import Any
 from taskgraph.backends.coordinator import KeyEvent
 from taskgraph.backends.etcd_access import EtcdAccess
 from taskgraph.backends.etcd_channel import EtcdAnswer, EtcdChannel, pauses_between_attempts
-from taskgraph.backends.etcd_watch import EtcdWatch, EventQueue, View, read_view
+from taskgraph.backends.etcd_watch import COMMON_KEYS, Beginning, EtcdWatch, EventQueue, View, read_view
 from taskgraph.errors import (
     CoordinatorError,
     CoordinatorFull,
@@ -27,7 +27,7 @@ from taskgraph.errors import (
     UsageError,
 )
 from taskgraph.protocol.attempts import are_of_one_run
-from taskgraph.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, UNWATCHED, is_put_back
+from taskgraph.protocol.etcd_keys import HOSTS, RUN, UNWATCHED, is_put_back
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +47,12 @@ class EtcdCoordinator:
     attempt_id
         The attempt, if another process has claimed the name for it. None if this process will call `claim`, or only
         reads.
+    is_early
+        Whether the watch leaves out the leases until the attempt has started. Else each new lease is an event for each
+        keeper.
     """
 
-    def __init__(self, access: EtcdAccess, job: str, attempt_id: str | None = None) -> None:
+    def __init__(self, access: EtcdAccess, job: str, attempt_id: str | None = None, *, is_early: bool = False) -> None:
         self._job = job
         self._endpoints, self._timeout_s = access.endpoints, access.timeout_s
         self._attempt_id = attempt_id
@@ -58,8 +61,7 @@ class EtcdCoordinator:
         self._rpc = self._channel.rpc
         self._inbox = EventQueue()
         self._watch: EtcdWatch | None = None
-        self._first_view: View | None = None
-        self._delay_s = 0.0
+        self._beginning = Beginning(awaited=attempt_id if is_early else None)
         self._watches_inventories = False
         self._closing = threading.Lock()
         self.full = ""
@@ -135,25 +137,24 @@ class EtcdCoordinator:
 
     def view(self) -> View:
         """Return the keys that every sidecar watches, for `watch_from`."""
-        while (view := read_view(self._channel, self._prefix, self._full(INVENTORIES), once=False)) is None:
+        while (view := read_view(self._channel, self._prefix, COMMON_KEYS, once=False)) is None:
             pass  # etcd has restarted
         return view
 
     def watch_from(self, view: View, delay_s: float) -> None:
         """Let the watch begin with keys that another process has read, and connect after `delay_s` seconds."""
-        self._first_view, self._delay_s = view, delay_s
+        self._beginning = Beginning(view, delay_s)
 
     def watch_inventories(self) -> None:
         """Extend the watch to the inventories of the hosts, with a Resync. Idempotent."""
         if not self._watches_inventories:
             self._watches_inventories = True
-            self._watching().extend(self._full(UNWATCHED))
+            self._watching().extend(("", UNWATCHED))
 
     def _watching(self) -> EtcdWatch:
         with self._closing:
             if self._watch is None:
-                end = self._full(INVENTORIES)
-                self._watch = EtcdWatch(self._channel, self._prefix, end, self._inbox, self._first_view, self._delay_s)
+                self._watch = EtcdWatch(self._channel, self._prefix, self._inbox, self._beginning)
             return self._watch
 
     def wake(self) -> None:

@@ -26,10 +26,14 @@ import grpc
 from taskgraph.backends.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
 from taskgraph.backends.etcd_channel import EtcdChannel, describe, pauses_between_attempts
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, UsageError
-from taskgraph.protocol.etcd_keys import RUN, is_put_back
+from taskgraph.protocol.etcd_keys import INVENTORIES, RUN, STARTED, is_put_back
 from taskgraph.protocol.outage import is_lasting
 
 log = logging.getLogger(__name__)
+
+Keys = tuple[str, str]
+"""The first of a range of keys, and the first one behind it."""
+COMMON_KEYS: Keys = "", INVENTORIES
 
 
 class EventQueue:
@@ -79,9 +83,28 @@ class View(NamedTuple):
     run: tuple[bytes, int] | None
 
 
-def read_view(channel: EtcdChannel, prefix: bytes, end: bytes, *, once: bool) -> View | None:
-    """Read the keys from `prefix` up to `end`. Return None if etcd has restarted meanwhile."""
-    found = channel.call("KV.Range", channel.rpc.RangeRequest(key=prefix, range_end=end), once=once).message
+class Beginning(NamedTuple):
+    """How a watch begins.
+
+    Attributes
+    ----------
+    view
+        The keys, if another process has read them.
+    delay_s
+        How long to wait before the first call, in seconds.
+    awaited
+        An attempt. Until it has started, only the keys from ``run`` on are watched.
+    """
+
+    view: View | None = None
+    delay_s: float = 0.0
+    awaited: str | None = None
+
+
+def read_view(channel: EtcdChannel, prefix: bytes, keys: Keys, *, once: bool) -> View | None:
+    """Read keys below `prefix`. Return None if etcd has restarted meanwhile."""
+    first, end = (prefix + key.encode() for key in keys)
+    found = channel.call("KV.Range", channel.rpc.RangeRequest(key=first, range_end=end), once=once).message
     if not channel.is_lasting(found.header, once=once):
         return None
     run = next(((kv.value, kv.create_revision) for kv in found.kvs if kv.key == prefix + RUN.encode()), None)
@@ -89,22 +112,13 @@ def read_view(channel: EtcdChannel, prefix: bytes, end: bytes, *, once: bool) ->
 
 
 class EtcdWatch:
-    """A thread that watches the keys from `prefix` up to `end` and puts their events into `inbox`, until it is closed.
+    """A thread that watches keys below `prefix` and puts their events into `inbox`, until it is closed."""
 
-    Parameters
-    ----------
-    view
-        These keys, if they were read already.
-    delay_s
-        How long to wait before the first call, in seconds.
-    """
-
-    def __init__(
-        self, channel: EtcdChannel, prefix: bytes, end: bytes, inbox: EventQueue, view: View | None, delay_s: float
-    ) -> None:
+    def __init__(self, channel: EtcdChannel, prefix: bytes, inbox: EventQueue, beginning: Beginning) -> None:
+        view, delay_s, self._awaited = beginning
         self._channel = channel
         self._prefix = prefix
-        self._end = self._wanted_end = end
+        self._keys = self._wanted_keys = COMMON_KEYS if self._awaited is None else (RUN, INVENTORIES)
         self._inbox = inbox
         self._revision: int | None = None  # the last delivered revision; None: read all keys again
         self._resync_reason = "start"
@@ -118,9 +132,9 @@ class EtcdWatch:
         self._thread = threading.Thread(target=self._follow, args=(delay_s,), name="taskgraph-watch", daemon=True)
         self._thread.start()
 
-    def extend(self, end: bytes) -> None:
-        """Watch the keys up to a later `end`, beginning with a Resync."""
-        self._wanted_end = end
+    def extend(self, keys: Keys) -> None:
+        """Watch more keys, beginning with a Resync."""
+        self._wanted_keys = keys
         self._cancel()
 
     def close(self) -> None:
@@ -136,7 +150,7 @@ class EtcdWatch:
 
     @property
     def _is_cancelled(self) -> bool:
-        return self._closed or self._end != self._wanted_end
+        return self._closed or self._keys != self._wanted_keys
 
     def _follow(self, delay_s: float) -> None:
         self._channel.pause(delay_s)
@@ -159,18 +173,23 @@ class EtcdWatch:
 
     def _catch_up(self) -> None:
         """Make sure that an endpoint answers and that `_revision` belongs to its data."""
-        if self._end != self._wanted_end:
-            self._end, self._revision, self._resync_reason = self._wanted_end, None, "more keys are watched"
+        if self._keys != self._wanted_keys:
+            self._keys, self._revision, self._resync_reason = self._wanted_keys, None, "more keys are watched"
         if self._revision is not None:
             self._check_store()
         while self._revision is None:
-            if (view := read_view(self._channel, self._prefix, self._end, once=True)) is not None:
+            if (view := read_view(self._channel, self._prefix, self._keys, once=True)) is not None:
                 self._report_reachable()
                 self._deliver(view)
 
     def _deliver(self, view: View) -> None:
         self._run, self._revision, self._unsure = view.run, view.revision, None
+        self._note_start(view.entries.get(STARTED))
         self._inbox.put(Resync(view.entries, self._resync_reason))
+
+    def _note_start(self, attempt: bytes | None) -> None:
+        if self._awaited is not None and attempt == self._awaited.encode():
+            self._awaited, self._wanted_keys = None, COMMON_KEYS
 
     def _check_store(self) -> None:
         """Start over if etcd has lost the data that `_revision` belongs to."""
@@ -198,7 +217,7 @@ class EtcdWatch:
             if self._is_cancelled:  # perhaps before there was a stream to cancel
                 return
             for response in self._stream:
-                if not self._take(response):
+                if not self._take(response) or self._is_cancelled:
                     return
         except grpc.RpcError as error:
             if not self._is_cancelled:
@@ -212,7 +231,8 @@ class EtcdWatch:
     def _create_request(self) -> Any:
         rpc = self._channel.rpc
         assert self._revision is not None
-        create = rpc.WatchCreateRequest(key=self._prefix, range_end=self._end, start_revision=self._revision + 1)
+        first, end = (self._prefix + key.encode() for key in self._keys)
+        create = rpc.WatchCreateRequest(key=first, range_end=end, start_revision=self._revision + 1)
         return rpc.WatchRequest(create_request=create)
 
     def _take(self, response: Any) -> bool:
@@ -250,6 +270,8 @@ class EtcdWatch:
         deleted = event.type == event.DELETE
         if key == RUN:
             self._run = None if deleted else (event.kv.value, event.kv.create_revision)
+        elif key == STARTED:
+            self._note_start(event.kv.value)
         return Deleted(key) if deleted else Put(key, event.kv.value)
 
     def _key(self, kv: Any) -> str:

@@ -125,7 +125,9 @@ class Decision:
                 "ranks": _differences(self.ranks_of.values()),
                 "layout": _counted(self.layout.runs),
                 "boundary": self.boundary,
-                "holders": _counted([(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]),
+                "holders": _counted(
+                    [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
+                ),
                 "rebuild": _ends(self.rebuild),
                 "checkpoint": None if self.checkpoint is None else str(self.checkpoint),
                 "safe": self.safe,
@@ -151,7 +153,9 @@ class Decision:
         try:
             read = json.loads(zlib.decompress(value))
             hosts = read["hosts"]
-            pairs = sorted((rank, host) for host, ranks in zip(hosts, _sums(*read["ranks"]), strict=True) for rank in ranks)
+            pairs = sorted(
+                (rank, host) for host, ranks in zip(hosts, _sums(*read["ranks"]), strict=True) for rank in ranks
+            )
             holders = ((count, frozenset(map(hosts.__getitem__, some))) for count, some in _uncounted(*read["holders"]))
             return cls(
                 generation=int(read["generation"]),

@@ -323,7 +323,13 @@ class Failover:
     """
 
     def __init__(
-        self, sidecar_id: SidecarId, *, backups: int, placement: Placement, lease_s: float = 3.0, deciders: int = DECIDERS
+        self,
+        sidecar_id: SidecarId,
+        *,
+        backups: int,
+        placement: Placement,
+        lease_s: float = 3.0,
+        deciders: int = DECIDERS,
     ) -> None:
         self._deciders = deciders
         self._sidecar_id = sidecar_id

@@ -16,6 +16,7 @@ from taskgraph.backends.coordinator import Deleted, KeyEvent, Put, Reachable, Re
 from taskgraph.backends.etcd import EtcdCoordinator
 from taskgraph.backends.etcd_watch import EventQueue
 from taskgraph.errors import CoordinatorUnreachable, RunWiped, UsageError
+from taskgraph.protocol.etcd_keys import STARTED, inventory_key
 from tests.coordinators.contract import collect
 
 pytest_plugins = ["etcd_fixtures"]
@@ -288,3 +289,42 @@ def test_a_renewal_of_a_lease_leaves_no_memory_behind(claimed):
 
     grown_kib(300)
     assert grown_kib(600) < 3000
+
+
+def keys_of(events: list[KeyEvent]) -> set[str]:
+    return {key for one in events for key in (one.entries if isinstance(one, Resync) else [getattr(one, "key", "")])}
+
+
+def test_only_a_watch_that_asks_for_the_inventories_gets_them_and_also_the_earlier_ones(connect, claimed):
+    decider, other = connect("run"), connect("run")
+    for watcher in (decider, other):
+        watcher.events(LIMIT_S)
+    early, late = inventory_key(1, "a"), inventory_key(1, "b")
+    claimed.write({early: b""})
+    decider.watch_inventories()
+    assert early in keys_of(collect(decider, has(Resync), LIMIT_S))
+    claimed.write({late: b""})
+    claimed.write({"last": b""})
+    assert keys_of(collect(decider, has_put("last"), LIMIT_S)) == {late, "last"}
+    assert keys_of(collect(other, has_put("last"), LIMIT_S)) == {"last"}
+
+
+def test_a_watch_goes_on_from_the_keys_that_another_process_has_read(connect, claimed):
+    view, watcher = claimed.view(), connect("run")
+    claimed.write({"meanwhile": b"1"})
+    watcher.watch_from(view, 0.1)
+    events = collect(watcher, has(Put), LIMIT_S)
+    assert events == [Resync({"run": b"run"}, "start"), Put("meanwhile", b"1")]
+
+
+def test_a_keeper_hears_of_no_lease_until_its_own_attempt_has_started(own_etcd, claimed):
+    claimed.write({STARTED: b"an earlier one"})
+    with closing(EtcdCoordinator(own_etcd.access, claimed._job, "run", is_early=True)) as keeper:
+        keeper.events(LIMIT_S)
+        claimed.write({"hosts/a": b""})
+        claimed.write({"status": b""})
+        assert keys_of(collect(keeper, has_put("status"), LIMIT_S)) == {"status"}
+        claimed.write({STARTED: b"run"})
+        assert "hosts/a" in keys_of(collect(keeper, has(Resync), LIMIT_S))
+        claimed.write({"hosts/b": b""})
+        assert keys_of(collect(keeper, has(Put), LIMIT_S)) == {"hosts/b"}

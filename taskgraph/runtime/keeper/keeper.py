@@ -354,7 +354,9 @@ class Keeper:
     def _coordinator(self, access: EtcdAccess) -> Coordinator:
         from taskgraph.backends.etcd import EtcdCoordinator
 
-        return EtcdCoordinator(access.for_sidecar(self._spec.job_ranks), self._spec.job, self._spec.attempt_id)
+        spec = self._spec
+        is_early = spec.etcd in ("none", "elsewhere")  # a keeper that may run etcd has to know who else needs it
+        return EtcdCoordinator(access.for_sidecar(spec.job_ranks), spec.job, spec.attempt_id, is_early=is_early)
 
     def _on_end(self, ending: Ending, failover: Failover) -> None:
         """Receive the end of the job; called in the sidecar's thread."""

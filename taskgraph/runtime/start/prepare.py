@@ -199,7 +199,7 @@ def begin(
             return None
         _wait_for_hosts(coordinator, set(site.hosts), config.etcd_timeout_s)
         first = etcd_keys.begin_generation(decision, newest)
-        coordinator.write(first.entries, absent=first.absent)
+        coordinator.write({**first.entries, etcd_keys.STARTED: site.attempt_id.encode()}, absent=first.absent)
         return coordinator.view()
 
     together(communicator, wait_for_keeper)

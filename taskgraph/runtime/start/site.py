@@ -167,7 +167,7 @@ def _is_anywhere(communicator: Intracomm, is_here: bool) -> bool:
 
 
 def from_all(communicator: Intracomm, value: T) -> list[T]:
-    """Return the value of each rank, like ``allgather``. Equal values of neighboring ranks are sent once, and shared."""
+    """Return the value of each rank, like ``allgather``. Equal values of neighbors are sent once, and shared."""
     values = communicator.gather(value, root=ROOT)
     counted = [(len(ranks), one) for ranks, one in runs(values or ())]
     return list(spread(communicator.bcast(counted, root=ROOT)))

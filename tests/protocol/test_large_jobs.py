@@ -1,0 +1,97 @@
+"""What each sidecar of a job gets and does must not grow with the job."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskgraph.backends.mpirun import srun_line
+from taskgraph.config import Placement
+from taskgraph.ids import SidecarId
+from taskgraph.protocol import crowds, etcd_keys
+from taskgraph.protocol.decision import Decision, initial_decision
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.etcd_keys import Decided, RankDead, StopRequested
+from taskgraph.protocol.failover import DECIDERS, Failover, FenceAndPublish, HostState, Over, Transact
+from taskgraph.protocol.placement import assign
+from taskgraph.protocol.strength import same_hosts
+from taskgraph.protocol.tombstone import Evidence, Tombstone
+
+
+def first(ranks: int, per_host: int, placement: Placement = "buddy") -> Decision:
+    hosts = [f"n{rank // per_host}" for rank in range(ranks)]
+    return initial_decision(dict(enumerate(hosts)), assign(ranks, hosts, 1, placement))
+
+
+def sidecar(decision: Decision, host: str, rank: int | None = None, placement: Placement = "buddy") -> Failover:
+    failover = Failover(SidecarId(attempt_id="run", host=host, rank=rank), backups=1, placement=placement)
+    failover.process([Decided(decision)])
+    return failover
+
+
+def death(*ranks: int) -> list[RankDead]:
+    return [RankDead(rank, Tombstone(ranks, Evidence.PROCESS, "a test")) for rank in ranks]
+
+
+def test_as_few_sidecars_get_the_inventories_in_a_large_job_as_in_a_small_one():
+    def deciders(decision: Decision) -> int:
+        return sum(sidecar(decision, host, rank).decides for rank, host in decision.host_of.items())
+
+    assert deciders(first(8 * DECIDERS, 8)) == deciders(first(64 * DECIDERS, 8)) > 0
+
+
+def test_a_sidecar_takes_the_place_of_one_that_decides_and_dies():
+    failover = sidecar(first(4 * DECIDERS, 2), f"n{DECIDERS}")
+    assert not failover.decides
+    failover.process(death(0, 1))
+    assert failover.decides
+
+
+@pytest.mark.parametrize(("over", "is_lost"), [(None, True), (Over(0, 0), False)])
+def test_with_steps_the_first_host_ends_the_attempt_without_waiting_for_the_others(over: Over | None, is_lost: bool):
+    failover = sidecar(first(6, 2, "steps"), "n0", placement="steps")
+    assert FenceAndPublish(1) in failover.process(death(5))
+    (action,) = failover.publish(1, HostState((), over=over))
+    assert isinstance(action, Transact)
+    assert Ending.decode(action.write.entries[etcd_keys.STATUS]).lost == is_lost
+
+
+def test_the_decision_and_the_tombstone_of_a_large_job_are_small():
+    decision = first(16_000, 128)
+    assert len(decision.encode()) < 2000
+    assert Decision.decode(decision.encode()) == decision
+    assert len(Tombstone(decision.ranks_of["n100"], Evidence.LEASE, "a test").encode()) < 100
+
+
+def test_a_signal_to_all_ranks_makes_one_event_and_a_second_signal_another():
+    def key(rank: int, count: int) -> tuple[str, ...]:
+        write = etcd_keys.request_stop(StopRequested(rank, "it got SIGUSR1", count))
+        assert write.absent == tuple(write.entries)
+        return write.absent
+
+    assert key(0, 1) == key(1, 1) != key(1, 2)
+
+
+@given(st.integers(1, 100_000))
+def test_a_lease_outlasts_its_renewal_by_the_slowest_call(ranks: int):
+    assert crowds.lease_s(3.0, ranks) * 2 / 3 >= crowds.operation_s(ranks) - 1e-9
+    assert crowds.lease_s(2.0, min(ranks, 2000)) == 2.0
+
+
+NAMES = st.lists(st.from_regex(r"(u@)?[aAb](\.[ab]){0,2}( on x)?", fullmatch=True), unique=True, max_size=6)
+
+
+@given(NAMES, NAMES)
+def test_hosts_are_matched_with_names_as_if_each_pair_were_compared(hosts: list[str], names: list[str]):
+    def is_same(*both: str) -> bool:
+        short, long = sorted((one.removesuffix(" on x").removeprefix("u@").lower() + "." for one in both), key=len)
+        return long.startswith(short)
+
+    found = {host: sorted(some) for host, some in same_hosts(hosts, names).items()}
+    assert found == {host: sorted(name for name in names if is_same(host, name)) for host in hosts}
+
+
+def test_the_arguments_of_srun_fit_the_limit_of_the_kernel():
+    ranks_of = {f"nid{host:06d}": 8 + host % 2 for host in range(4000)}
+    assert max(map(len, srun_line("srun", ranks_of, 1, [], ["true"]))) < 128 << 10
