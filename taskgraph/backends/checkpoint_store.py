@@ -26,7 +26,7 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import PurePosixPath
@@ -59,6 +59,7 @@ _MOST_MANIFEST = 256 << 20
 _LIVE = re.compile(r"live\.([0-9a-f]{16})")
 _MOST_HEARTBEAT = 4096
 _READS = 5
+_WHOLE = "task-"
 _CHANGES = "changes-"
 _DIGESTS = "digests-"
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
@@ -217,12 +218,30 @@ class CheckpointStore:
             files = self._list(self._directory(name))
             return {int(found[1]): int(size or 0) for file, size in files.items() if (found := _TASK.fullmatch(file))}
 
+    def arrived(self, name: Name, awaited: Iterable[TaskId], *, has_base: bool) -> dict[TaskId, int]:
+        """Return the sizes of some complete files: at least of the awaited ones up to the first that is missing.
+
+        A call that finds nothing asks for one file, however many there are.
+        """
+        kinds, found = [_WHOLE, _CHANGES] if has_base else [_WHOLE], {}
+        with self._converted_errors(f"list {name}"), contextlib.suppress(FileNotFoundError):
+            self._refresh(name)
+            for task in awaited:
+                try:
+                    found[task] = int(self._fs.size(self._file(name, f"{kinds[0]}{task}")))
+                except FileNotFoundError:
+                    if not has_base:
+                        break
+                    kinds.reverse()  # most files of a checkpoint are of one kind
+                    found[task] = int(self._fs.size(self._file(name, f"{kinds[0]}{task}")))
+                if not self._is_local:  # a request for a list tells of a thousand files
+                    return self.sizes(name)
+        return found
+
     def has_changes(self, name: Name) -> bool:
         """Return True if a file of a checkpoint builds on an earlier one."""
         with self._converted_errors(f"list {name}"):
-            return any(
-                file.startswith(_CHANGES) and _TASK.fullmatch(file) for file in self._list(f"{self.path}/{name}")
-            )
+            return any(file.startswith(_CHANGES) and _TASK.fullmatch(file) for file in self._files(name))
 
     def open_task(self, manifest: Manifest, task: TaskId) -> contextlib.AbstractContextManager[Reader]:
         """Open the file of a task for reading.
@@ -270,7 +289,7 @@ class CheckpointStore:
             with contextlib.suppress(FileNotFoundError):
                 return self._open(f"{directory}/{_CHANGES}{task}")
         try:
-            return self._open(f"{directory}/task-{task}")
+            return self._open(f"{directory}/{_WHOLE}{task}")
         except FileNotFoundError as error:
             raise CheckpointDamaged(f"the file of task {task} is missing") from error
 
@@ -323,6 +342,11 @@ class CheckpointStore:
         with self._converted_errors(f"make {name}"):
             self._make(f"{self.path}/{name}")
 
+    def expect(self, name: Name) -> None:
+        """Get ready to write files of a checkpoint. On a local filesystem the first file makes the directory."""
+        if not self._is_local:
+            self.prepare(name)
+
     def write_task(
         self,
         head: Head,
@@ -350,38 +374,35 @@ class CheckpointStore:
             if own <= total / 2 and total - own >= BLOCK:
                 head = based
         with self._converted_errors(f"write task {head.task} of {name}"):
-            path = self._file(name, f"{_CHANGES if head.base else 'task-'}{head.task}")
+            path = self._file(name, f"{_CHANGES if head.base else _WHOLE}{head.task}")
             is_written = self._put(path, lambda stream: write(stream, head, parts, is_good, now))
         if is_written and not head.base:
             self._indices[head.task] = {**known, name: now}
         return is_written
 
-    def announce(self, name: Name, task: TaskId, digests: bytes) -> None:
-        """Tell the other tasks which pieces a task has, before its file is written."""
-        with self._converted_errors(f"write the digests of task {task} of {name}"):
-            self._put_bytes(self._file(name, f"{_DIGESTS}{task}"), digests)
+    def announce(self, name: Name, first: TaskId, note: bytes) -> None:
+        """Leave a note for other hosts (`checkpoint_sharing`). They may see a part of it, and no crash needs it."""
+        with self._converted_errors(f"write the digests of task {first} of {name}"):
+            with self._create(self._file(name, f"{_DIGESTS}{first}")) as stream:
+                stream.write(note)
 
-    def announced(self, name: Name, task: TaskId) -> bytes | None:
-        """Return what a task has announced; nothing if it has written its file without that. None: it has not yet."""
-        with self._converted_errors(f"read the digests of task {task} of {name}"):
-            path = self._file(name, f"{_DIGESTS}{task}")
+    def announced(self, name: Name, first: TaskId, *, is_again: bool) -> bytes:
+        """Return as much of a note as there is. `is_again`: this host has asked for it before."""
+        with self._converted_errors(f"read the digests of task {first} of {name}"):
             with contextlib.suppress(FileNotFoundError):
-                if self._is_local:  # NFS remembers that a file is missing, until its directory is opened: see nfs(5)
-                    os.close(os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY))
-                return self._read(path, _MOST_MANIFEST)
-            self._fs.invalidate_cache(f"{self.path}/{name}")
-            if not any(self._fs.exists(self._file(name, f"{kind}{task}")) for kind in ("task-", _CHANGES)):
-                return None
-            with contextlib.suppress(FileNotFoundError):  # both may have come just now
-                return self._read(path, _MOST_MANIFEST)
+                if is_again:
+                    self._refresh(name)
+                return self._read(self._file(name, f"{_DIGESTS}{first}"), _MOST_MANIFEST)
             return b""
 
     def complete(self, manifest: Manifest) -> None:
         """Write the manifest, which makes the checkpoint complete."""
+        directory = f"{self.path}/{manifest.name}"
         with self._converted_errors(f"write the manifest of {manifest.name}"):
+            self._sync(directory)  # once for the files of all tasks
             self._put_bytes(self._file(manifest.name, MANIFEST), manifest.encode())
         with contextlib.suppress(Exception):  # they do no harm, and the checkpoint is complete
-            for file in self._list(f"{self.path}/{manifest.name}"):
+            for file in self._files(manifest.name):
                 if file.startswith(_DIGESTS):
                     self._fs.rm_file(self._file(manifest.name, file))
 
@@ -523,6 +544,17 @@ class CheckpointStore:
             raise FileNotFoundError(f"{path} is not a regular file")
         return open(descriptor, "rb")
 
+    def _refresh(self, name: Name) -> None:
+        """Forget which files of a checkpoint were missing. NFS does when their directory is opened: see nfs(5)."""
+        if self._is_local:
+            os.close(os.open(f"{self.path}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        else:
+            self._fs.invalidate_cache(f"{self.path}/{name}")
+
+    def _files(self, name: Name) -> Iterable[str]:
+        """Return the names of the files of a checkpoint. `_list` would ask a local filesystem about each one."""
+        return os.listdir(f"{self.path}/{name}") if self._is_local else self._list(f"{self.path}/{name}")
+
     def _list(self, directory: str) -> Mapping[str, int | None]:
         return {name: entry.get("size") for name, entry in self._entries(directory).items()}
 
@@ -543,13 +575,20 @@ class CheckpointStore:
         elif not self._has_objects:  # there it would create the bucket, and need rights on all of it
             self._fs.makedirs(directory, exist_ok=True)
 
+    def _create(self, path: str) -> Any:
+        try:
+            return self._fs.open(path, "wb")
+        except FileNotFoundError:
+            self._make(os.path.dirname(path))
+            return self._fs.open(path, "wb")
+
     def _put(self, path: str, fill: Callable[[Any], bool]) -> bool:
         """Write a file that appears only when it is complete, and only if `fill` returns True."""
         if self._has_objects:
             return self._upload(path, fill)
         draft = f"{path}.{secrets.token_hex(4)}.part"
         try:
-            with self._fs.open(draft, "wb") as stream:
+            with self._create(draft) as stream:
                 good = fill(stream)
                 if self._is_local:
                     stream.flush()
@@ -583,18 +622,19 @@ class CheckpointStore:
             return True
 
         self._put(path, fill)
+        self._sync(os.path.dirname(path))
 
     def _rename(self, draft: str, path: str) -> None:
         if self._is_local:
             os.replace(draft, path)
-            self._sync(os.path.dirname(path))
         else:
             with contextlib.suppress(FileNotFoundError):
                 self._fs.rm_file(path)
             self._fs.mv(draft, path)
 
-    @staticmethod
-    def _sync(directory: str) -> None:
+    def _sync(self, directory: str) -> None:
+        if not self._is_local:
+            return
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)

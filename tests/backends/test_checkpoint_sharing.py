@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from taskgraph.backends import checkpoint_sharing
 from taskgraph.backends.checkpoint_blocks import PIECE_BYTES, BlockPiece, holders_of, shares_of
-from taskgraph.backends.checkpoint_sharing import TaskFile, write_tasks
+from taskgraph.backends.checkpoint_sharing import GROUP, Neighbors, TaskFile, write_tasks
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.protocol.checkpoints import Name
@@ -44,6 +44,18 @@ def write(store, all_states, name=FIRST, base=None):
     with ThreadPoolExecutor(len(all_states)) as pool:
         assert all(pool.map(lambda file: write_tasks(store, name, [file], base), files_of(all_states, name)))
     return complete(store, name, base)
+
+
+def write_on_hosts(store, all_states, hosts, directory):
+    """Write with a thread for each process. A host is a list of processes, and a process a list of tasks."""
+    files, calls = files_of(all_states), []
+    for number, host in enumerate(hosts):
+        neighbors = Neighbors({task for tasks in host for task in tasks}, directory / f"host-{number}")
+        neighbors.directory.mkdir(exist_ok=True)
+        calls += [(store, FIRST, [files[task] for task in tasks], None, neighbors) for tasks in host]
+    with ThreadPoolExecutor(len(calls)) as pool:
+        assert all(pool.map(lambda call: write_tasks(*call), calls))
+    return complete(store)
 
 
 def assert_holds(store, manifest, all_states):
@@ -83,6 +95,42 @@ def test_each_task_writes_a_share_of_the_same_model(store, tmp_path):
     assert not list(tmp_path.glob("job/*/digests-*"))
 
 
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        [[[0], [1], [2], [3], [4], [5]]],
+        [[[0], [1]], [[2], [3]], [[4], [5]]],
+        [[[0]], [[1], [5]], [[2, 4], [3]]],
+        [[[5], [2]], [[4, 1]], [[3], [0]]],
+    ],
+)
+@pytest.mark.parametrize("small", [(), (0,), (0, 1, 4)])
+def test_tasks_share_wherever_they_run_and_whichever_of_them_are_small(store, tmp_path, hosts, small):
+    model = MODEL[: 3 * PIECE_BYTES // 8]
+    all_states = [{"step": b"7"} if task in small else {"model": model} for task in range(6)]
+    manifest = write_on_hosts(store, all_states, hosts, tmp_path)
+    assert sum(manifest.sizes) < 1.01 * model.nbytes
+    assert_holds(store, manifest, all_states)
+
+
+def test_processes_whose_tasks_lie_in_two_groups_do_not_wait_for_each_other(store, tmp_path):
+    model, hosts = MODEL[: PIECE_BYTES // 8], [[range(0, 2 * GROUP, 2)], [range(2 * GROUP - 1, 0, -2)]]
+    manifest = write_on_hosts(store, [{"model": model}] * 2 * GROUP, hosts, tmp_path)
+    assert sum(manifest.sizes) < 2.2 * model.nbytes
+
+
+def test_the_store_gets_notes_of_hosts_and_none_of_their_processes(store, tmp_path, monkeypatch):
+    told, announce = set(), store.announce
+    monkeypatch.setattr(store, "announce", lambda name, first, note: (told.add(first), announce(name, first, note)))
+    write_on_hosts(store, states(5), [[[0], [1], [2]], [[3], [4], [5]]], tmp_path)
+    assert told == {0, 3}
+
+
+def test_files_that_are_written_once_more_are_the_same(store, tmp_path):
+    first, again = (write_on_hosts(store, states(), [[[0], [1]], [[2], [3]]], tmp_path) for _ in range(2))
+    assert first.sizes == again.sizes
+
+
 def test_a_later_checkpoint_finds_shares_through_its_base(store):
     write(store, states())
     later = states()
@@ -95,11 +143,11 @@ def test_a_later_checkpoint_finds_shares_through_its_base(store):
 def test_a_task_that_does_not_hear_of_all_others_writes_all_it_has(store, monkeypatch):
     monkeypatch.setattr(checkpoint_sharing, "PATIENCE_S", 0.0)
     store.prepare(FIRST)
-    early, *late = files_of(states())
-    assert write_tasks(store, FIRST, [early], None)
+    *late, early, small = files_of(states())
+    assert write_tasks(store, FIRST, [early, small], None)
     assert write_tasks(store, FIRST, late, None)
     manifest = complete(store)
-    assert manifest.sizes[0] > MODEL.nbytes > manifest.sizes[1] + manifest.sizes[2]
+    assert manifest.sizes[2] > MODEL.nbytes > manifest.sizes[0] + manifest.sizes[1]
     assert_holds(store, manifest, states())
 
 

@@ -80,6 +80,18 @@ def test_without_a_manifest_there_are_files_but_no_checkpoint(url):
     assert store.manifest(NAME) is None
 
 
+def test_files_of_both_kinds_are_seen_to_arrive_up_to_the_first_that_is_missing(url):
+    store, later, state = CheckpointStore(url, "job"), Name(9, RUN, 0), {"w": np.zeros(1 << 15)}
+    make(store, [state] * 4)
+    assert store.arrived(later, range(4), has_base=True) == {}
+    store.expect(later)
+    for task, base in enumerate([NAME, None, NAME]):
+        store.write_task(head_of(state, tasks=4, task=task, name=later), parts_of(state), lambda: True, base)
+    assert store.has_changes(later)
+    assert store.arrived(later, range(4), has_base=True) == store.sizes(later)
+    assert store.arrived(later, [3, 0], has_base=True) == {}
+
+
 def test_what_changed_while_it_was_written_is_not_put_in_place(url):
     store = CheckpointStore(url, "job")
     store.prepare(NAME)

@@ -1,9 +1,9 @@
 """Decide when checkpoints are written, and complete them. The root of a generation does this, in one round for each.
 
 The root requests a checkpoint of a future boundary through etcd, so that all ranks keep the snapshots of that boundary.
-When the boundary is safe, they write the files of their tasks. The root polls the store until all files are there,
-writes the manifest, and announces the checkpoint in etcd. Only one round is in progress at a time. If
-`checkpoint_every` is a number, all ranks know the first boundary of a generation without a request.
+When the boundary is safe, they write the files of their tasks. The root waits for one file after the other, writes
+the manifest, and announces the checkpoint in etcd. Only one round is in progress at a time. If `checkpoint_every` is a
+number, all ranks know the first boundary of a generation without a request.
 
 A job that is about to end, after a signal (`protocol.stopping`) or an error, does not wait until the boundary is safe.
 """
@@ -18,7 +18,7 @@ from collections.abc import Callable
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, CoordinatorError
-from taskgraph.ids import Epoch
+from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.checkpoints import Name, few, next_boundary
 from taskgraph.protocol.decision import Decision
@@ -46,6 +46,11 @@ def first_wanted(decision: Decision, config: Config) -> CheckpointWanted | None:
         return None
     boundary = next_boundary(decision.boundary, 0, config.checkpoint_every)
     return CheckpointWanted(boundary, decision.generation)
+
+
+def _pause_s(waited_s: float) -> float:
+    """Return how long to wait before the next look for a file."""
+    return min(max(POLL_S, waited_s / 10), 1.0)
 
 
 class CheckpointRounds:
@@ -101,6 +106,7 @@ class CheckpointRounds:
         self._generation = self._root = -1
         self._round: CheckpointWanted | None = None
         self._safe_at: float | None = None
+        self._sizes: dict[TaskId, int] = {}
         self._unannounced: Name | None = None
         self.schedule = CheckpointSchedule(config, clock)
         self._ahead_s = AHEAD_S
@@ -286,17 +292,24 @@ class CheckpointRounds:
             self._round, self.schedule.due = None, math.inf
             return _AGAIN_S
         if self._safe_at is None:
-            self._safe_at = now
+            self._safe_at, self._sizes = now, {}
         name = Name(wanted.boundary, self._run, wanted.generation)
-        sizes = self._catalog.store.sizes(name)
-        missing = set(range(self._config.num_tasks)) - sizes.keys()
-        took_s = now - self._safe_at
-        if not missing:
+        sizes, took_s = self._sizes, now - self._safe_at
+        if self._are_written(name, sizes, has_base=wanted.base is not None):
             self._finish(name, wanted.base, history, tuple(sizes[task] for task in range(self._config.num_tasks)))
             return 0.0
         if took_s > LIMIT_S:
-            raise CheckpointError(f"the files of tasks {few(missing)} were not written within {LIMIT_S:.0f} s")
-        return min(max(POLL_S, took_s / 10), 1.0)
+            raise CheckpointError(f"the files of tasks {self._missing(name)} were not written within {LIMIT_S:.0f} s")
+        return _pause_s(took_s)
+
+    def _are_written(self, name: Name, sizes: dict[TaskId, int], *, has_base: bool = False) -> bool:
+        """Add the files that have come to `sizes`. Return True if all are there."""
+        tasks = range(self._config.num_tasks)
+        sizes |= self._catalog.store.arrived(name, (task for task in tasks if task not in sizes), has_base=has_base)
+        return all(task in sizes for task in tasks)
+
+    def _missing(self, name: Name) -> str:
+        return few(set(range(self._config.num_tasks)) - self._catalog.store.sizes(name).keys())
 
     def _finish(self, name: Name, base: Name | None, history: History, sizes: tuple[int, ...]) -> None:
         self._catalog.is_after_error = self._save is not None
@@ -357,16 +370,18 @@ class CheckpointRounds:
             Returns False when the wait for these files must end.
         """
         store, tasks, began = self._catalog.store, range(self._config.num_tasks), self._clock()
-        while missing := set(tasks) - (sizes := store.sizes(last)).keys():
+        sizes: dict[TaskId, int] = {}
+        while not self._are_written(last, sizes):
             if not is_patient():
                 log.warning(
                     "THE FINAL STATE IS NOT KEPT: the files of tasks %s were not written to %s in time",
-                    few(missing),
+                    self._missing(last),
                     store.url,
                 )
                 self._catalog.end(last)
                 return
-            time.sleep(POLL_S)
+            time.sleep(_pause_s(self._clock() - began))
+        sizes |= store.arrived(last, tasks, has_base=False)  # those seen first may have been of a round, and replaced
         self._catalog.complete(last, history, tuple(sizes[task] for task in tasks), final=True)
         self.on_written(last, self._clock() - began, sum(sizes.values()))
         self._catalog.end(None if self.busy == last else self.busy)  # a round may have asked for the last boundary

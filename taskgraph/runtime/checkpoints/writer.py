@@ -93,6 +93,7 @@ class CheckpointThread:
         self._requested: CheckpointWanted | None = None
         self._wanted: CheckpointWanted | None = None
         self._written: CheckpointWanted | None = None
+        self._whole: Name | None = None
         self._reports: deque[CheckpointFailed | StopRequested | SaveRequested] = deque()
         self._complete = rounds.newest
         self._failed: CheckpointFailed | None = None
@@ -305,8 +306,12 @@ class CheckpointThread:
             return POLL_S
         began = time.monotonic()
         name = Name(wanted.boundary, self._run, wanted.generation)
+        if name == self._whole:  # the root may have taken the sizes of these files
+            self._written = wanted
+            return 0.0
         why = self._write_files(name, wanted.base, decision, lambda: self._is_wanted(wanted))
         self._written, self._writing_s = wanted, time.monotonic() - began
+        self._whole = name if why is None else None
         if why is not None and self._is_wanted(wanted):
             log.info("rank=%d boundary=%d is not written: %s", self._rank, wanted.boundary, why or "it is gone")
             self._rounds.report(CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why))
@@ -319,7 +324,10 @@ class CheckpointThread:
         try:
             self._files.prepare(name)
             tasks = decision.layout.primaries_of(self._rank)
-            return None if self._files.write(name, tasks, may_go_on, base=base, final=self._finished) else ""
+            ranks = decision.ranks_of[decision.host_of[self._rank]]
+            of_host = {task for rank in ranks for task in decision.layout.primaries_of(rank)}
+            is_written = self._files.write(name, tasks, may_go_on, base=base, final=self._finished, of_host=of_host)
+            return None if is_written else ""
         except CheckpointError as error:
             return str(error)
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from taskgraph.backends.checkpoint_file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
-from taskgraph.backends.checkpoint_sharing import TaskFile, write_tasks
+from taskgraph.backends.checkpoint_sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.backends.slots import Refusal, SlotDir
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
@@ -36,8 +36,8 @@ class TaskFiles:
         self._parts[replica.id] = describe(replica.state)
 
     def prepare(self, name: Name) -> None:
-        """Create the directory of a checkpoint."""
-        self._store.prepare(name)
+        """Get ready to write files of a checkpoint."""
+        self._store.expect(name)
 
     def are_whole(self, boundary: Epoch, tasks: Iterable[TaskId]) -> bool:
         """Return True if the host has a complete snapshot of each task at a boundary."""
@@ -51,6 +51,7 @@ class TaskFiles:
         *,
         base: Name | None = None,
         final: bool = False,
+        of_host: Collection[TaskId] = (),
     ) -> bool:
         """Write the snapshots of tasks into a checkpoint. Called only by the checkpoint thread.
 
@@ -62,6 +63,8 @@ class TaskFiles:
             The checkpoint that the files may build on (`CheckpointStore.write_task`).
         final
             True if the job has ended in this state, so that ``committed`` has been called for all its epochs.
+        of_host
+            The tasks that all ranks of this host write now. Empty: this process is on its own.
 
         Returns
         -------
@@ -78,7 +81,7 @@ class TaskFiles:
             if not may_go_on() or (file := self._file(name, task, may_go_on, final)) is None:
                 return False
             files.append(file)
-        return write_tasks(self._store, name, files, base)
+        return write_tasks(self._store, name, files, base, Neighbors(of_host, self._slots.path) if of_host else None)
 
     def _file(self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool) -> TaskFile | None:
         slots = self._slots

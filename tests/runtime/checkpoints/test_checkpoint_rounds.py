@@ -156,6 +156,27 @@ def test_a_boundary_is_written_once_it_is_safe_and_no_sooner(there):
     assert [there.recalled(5, rank) for rank in range(RANKS)] == [([5, 0, 5], 4), ([5, 1, 5], 4)]
 
 
+def test_the_root_asks_for_each_file_until_it_is_there_and_no_longer(there, monkeypatch):
+    asked, size = [], there.store._fs.size
+    monkeypatch.setattr(there.store._fs, "size", lambda path: (asked.append(Path(path).name), size(path))[1])
+    there.run_to(6)
+    for _ in range(4):
+        there.all[0].run_once()
+    there.passes(1)
+    assert there.complete() == [5]
+    assert asked == ["task-0", *["task-1"] * 4]
+
+
+def test_a_file_that_the_root_may_have_seen_is_not_written_anew_when_the_job_is_to_stop(there, tmp_path):
+    there.run_to(6)
+    there.all[1].run_once()
+    (file,) = tmp_path.glob("store/job/*/task-1")
+    before = file.stat().st_ino
+    there.all[1].on_event(etcd_keys.CheckpointWanted(5, 0, at_once=True))
+    there.all[1].run_once()
+    assert file.stat().st_ino == before
+
+
 def test_its_snapshots_are_held_back_however_late_somebody_comes_to_write_them(there):
     there.run_to(100)
     there.passes()
