@@ -113,12 +113,16 @@ def handovers(decision: Decision) -> tuple[Decision, dict[TaskId, Rank]]:
     Such a task counts as rebuilt, so that its rank takes a snapshot of it and sends copies to the backups that lack
     one. That rank has no older snapshot, and so would not wait until their slots are free. So the boundary becomes the
     safe one.
+
+    The hosts that hold a snapshot share the work, and the ranks of each take turns.
     """
-    senders = {
-        task: decision.ranks_of[min(hosts)][0]
-        for task, hosts in enumerate(decision.holders)
-        if hosts and decision.host_of[decision.layout.primary(task)] not in hosts
-    }
+    senders, sent = {}, dict.fromkeys(decision.ranks_of, 0)
+    for task, hosts in enumerate(decision.holders):
+        if hosts and decision.host_of[decision.layout.primary(task)] not in hosts:
+            host = min(hosts, key=lambda host: (sent[host], host))
+            ranks = decision.ranks_of[host]
+            senders[task] = ranks[sent[host] % len(ranks)]
+            sent[host] += 1
     if not senders:
         return decision, senders
     return replace(decision, rebuild=tuple(sorted({*decision.rebuild, *senders})), safe=decision.boundary), senders

@@ -1,7 +1,8 @@
 """On which hosts an attempt runs, and when it pays to launch a job again on more processes.
 
 1. Hosts that have ranks keep them, since they hold the snapshots. Others follow in their order, the spare ones last.
-2. A spare host gets ranks only in place of another host.
+2. A spare host gets ranks only in place of another host. It takes that place in the order of the ranks too, so the
+   ranks of the other hosts keep their numbers, and their states stay where they are.
 3. A host whose ranks have died `SUSPECT` times is left out, if the others have room and copies of its snapshots.
 4. A job is launched again if its remaining steps would gain more time than the launch takes.
 """
@@ -126,7 +127,14 @@ def place(
         _, at, host = crowding[0]
         counts[host] += 1
         heapq.heapreplace(crowding, ((counts[host] + 1) / usable[host], at, host))
-    return Plan({host: count for host, count in counts.items() if count}, slots)
+    return Plan(_in_order({host: count for host, count in counts.items() if count}, before), slots)
+
+
+def _in_order(counts: Mapping[str, int], before: Collection[str]) -> dict[str, int]:
+    """Put new hosts into the gaps that others have left, and the rest of them last."""
+    new = (host for host in counts if host not in before)
+    order = [host if host in counts else next(new, "") for host in before]
+    return {host: counts[host] for host in (*order, *new) if host}
 
 
 def changes(before: Plan, after: Plan) -> str:

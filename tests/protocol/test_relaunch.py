@@ -247,6 +247,12 @@ def test_tasks_are_spread_over_the_new_ranks_and_holders_send_the_snapshots_that
     assert (senders, decision.rebuild) == ({1: 2, 2: 0}, (1, 2))
 
 
+def test_the_ranks_of_a_host_share_the_work_of_sending_its_snapshots():
+    held = {"a": inherit(*((task, 5, 0) for task in range(8)))}
+    _, senders = handovers(again(held, host_of=dict(enumerate(["a"] * 4 + ["spare"] * 4)), tasks=8))
+    assert senders == {4: 0, 5: 1, 6: 2, 7: 3}
+
+
 def test_a_backup_that_has_handed_a_snapshot_over_gets_no_second_one_and_keeps_no_older_one():
     held = {"a": inherit((0, 4, 0), (0, 5, 0), (1, 4, 0), (1, 5, 0), committed=CommitPoint(0, 4, 4))}
     host_of = {0: "a", 1: "spare"}

@@ -23,16 +23,21 @@ def test_a_spare_host_gets_ranks_only_in_place_of_another():
     assert place(without("b"), 8, **options).ranks_of == {"a": 2, "c": 2}
 
 
+def test_the_ranks_of_other_hosts_keep_their_numbers_when_a_spare_one_steps_in():
+    plan = place(without("b"), 6, before=dict.fromkeys("abc", 2), spares="d", strength=6)
+    assert list(plan.ranks_of.items()) == [("a", 2), ("d", 2), ("c", 2)]
+
+
 def test_a_host_that_comes_back_does_not_push_out_the_spare_that_has_the_snapshots():
     assert place(FOUR, 4, before={"a": 2, "d": 2}, spares="d", strength=4).ranks_of == {"a": 2, "d": 2}
 
 
 def test_a_suspect_host_is_left_out_only_if_there_is_room_and_only_one_at_a_time():
     before = dict.fromkeys("abc", 2)
-    assert list(place(FOUR, 6, before=before, spares="d", strength=6, suspects="b").ranks_of) == ["a", "c", "d"]
+    assert list(place(FOUR, 6, before=before, spares="d", strength=6, suspects="b").ranks_of) == ["a", "d", "c"]
     assert list(place(without("d"), 6, before=before, strength=6, suspects="b").ranks_of) == ["a", "b", "c"]
     six = dict.fromkeys("abcdef", 2)
-    assert list(place(six, 6, before=before, strength=6, suspects="bc").ranks_of) == ["a", "c", "d"]
+    assert list(place(six, 6, before=before, strength=6, suspects="bc").ranks_of) == ["a", "d", "c"]
 
 
 def test_ranks_share_slots_only_if_the_program_needs_them_all():

@@ -25,23 +25,24 @@ def hand_over(
     from mpi4py.util import pkl5  # a snapshot may have more than 2 GB
 
     decision, senders = handovers(decision)
-    large, received = pkl5.Intracomm(communicator), {}
-    for task, sender in senders.items():  # in the same order on all ranks, so nobody waits for ever
-        receiver = decision.layout.primary(task)
-        if communicator.rank == sender:
-            large.send(_read(directory, decision, task), receiver)
-        elif communicator.rank == receiver:
-            received[task] = large.recv(source=sender)
-    if senders and communicator.rank == min(decision.ranks_of[decision.host_of[communicator.rank]]):
-        slots = SlotDir.open(directory.slots)
+    if not senders:
+        return decision, {}
+    large, rank, slots = pkl5.Intracomm(communicator), communicator.rank, SlotDir.open(directory.slots)
+    # A rank that waited for its receiver would hold up its own sender, and so on through the whole job.
+    own = [task for task, sender in senders.items() if sender == rank]
+    sends = [large.isend(_read(slots, decision, task), decision.layout.primary(task)) for task in own]
+    received = {
+        task: large.recv(source=senders[task]) for task in decision.layout.primaries_of(rank) if task in senders
+    }
+    pkl5.Request.waitall(sends)
+    if rank == min(decision.ranks_of[decision.host_of[rank]]):
         for snapshot in slots.inventory():
             if snapshot.boundary < decision.safe:
                 slots.free(snapshot, decision.generation)
     return decision, received
 
 
-def _read(directory: HostDir, decision: Decision, task: TaskId) -> HandedOver:
-    slots = SlotDir.open(directory.slots)
+def _read(slots: SlotDir, decision: Decision, task: TaskId) -> HandedOver:
     for found in slots.inventory(task):
         counts = in_current_history(found.boundary, found.generation, decision.history)
         if counts and found.boundary == decision.boundary and not isinstance(parts := slots.read(found, ()), Refusal):
