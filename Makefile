@@ -15,6 +15,7 @@
 #     lammps-test      LAMMPS from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
+# make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
 #                       cgroup v1; needs micromamba
 # make browser-test  open reports and the manual in headless Chromium, which has to be installed
@@ -52,8 +53,8 @@ COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || t
 JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
-.PHONY: build demo test lint types tests soak-test torch-test libraries-test gpu-test cluster-test kubernetes-test \
-    pythons-test wheels wheel-test browser-test docs pictures clean
+.PHONY: build demo test lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
+    kubernetes-test pythons-test wheels wheel-test browser-test docs pictures clean
 
 build: $(VENV)/.compiled
 
@@ -131,6 +132,9 @@ gpu-test: build $(VENV)/.torch
 
 cluster-test: build $(VENV)/.torch
 	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
+
+scale-test: build
+	python -m pytest -W error -s tests/scale
 
 kubernetes-test: build
 	python -m pytest -W error --durations=0 --durations-min=10 tests/kubernetes

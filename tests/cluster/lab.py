@@ -2,7 +2,7 @@
 
 A host has its own processes, network, name, ``/dev/shm``, ``/run`` and ``/tmp``; the file system is shared otherwise.
 Hosts meet on a bridge in a network namespace of its own, so that nothing of this machine's network is touched. The head
-runs slurmctld and is where jobs are submitted; ``n1``, ``n2``, ... run slurmd.
+runs slurmctld and is where jobs are submitted; ``n1``, ``n2``, ... run slurmd. A lab may also do without Slurm.
 
 Needs root, on Debian or Ubuntu. As a program, ``python lab.py shell [HOSTS]`` gives a shell on the head.
 """
@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 PACKAGES = {
     "slurmctld": "slurmctld",
@@ -36,9 +37,11 @@ HEAD = "head"
 NAMELESS = "n3"
 """Only Slurm knows the address of this host."""
 _FREEZER = Path("/sys/fs/cgroup/freezer")
-_NET = "10.77.0"
+_NET, _NET_WITHOUT_SLURM = "10.77.0", "10.78.0"
 _SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
 _UP_S = 60.0
+_MOST_WITH_ARP = 10
+"""All namespaces share one table of neighbors, which learns at most 1024. More hosts are told of each other."""
 _OWN = ("ps", "munged", "slurmd", "slurmctld", "dropbear")
 
 
@@ -71,9 +74,11 @@ class Lab:
         Slots that each claims to have.
     slurmd_timeout_s
         After so many seconds Slurm gives a silent node up.
+    has_slurm
+        Without Slurm, jobs are launched by `serve_ssh`.
     """
 
-    def __init__(self, hosts: int = 3, *, cpus: int = 4, slurmd_timeout_s: int = 30) -> None:
+    def __init__(self, hosts: int = 3, *, cpus: int = 4, slurmd_timeout_s: int = 30, has_slurm: bool = True) -> None:
         self.names = tuple(f"n{number}" for number in range(1, hosts + 1))
         self.directory = Path(tempfile.mkdtemp(prefix="cluster-"))
         self._cpus = cpus
@@ -81,7 +86,8 @@ class Lab:
         self._prefix = f"tg{os.getpid()}"
         self._outer: dict[str, subprocess.Popen[bytes]] = {}
         self._inits: dict[str, int] = {}
-        self._cgroup = _make_cgroup()
+        self._has_slurm = has_slurm
+        self._cgroup = _make_cgroup() if has_slurm else None
 
     def __enter__(self) -> Lab:
         try:
@@ -91,7 +97,7 @@ class Lab:
             self._switch("link", "set", "br0", "up")
             for name in (HEAD, *self.names):
                 self.boot(name)
-            self.wait_for(lambda: self._idle() == len(self.names), "all hosts are idle")
+            self.wait_for(lambda: not self._has_slurm or self._idle() == len(self.names), "all hosts are idle")
         except BaseException:
             self.close()
             raise
@@ -268,16 +274,25 @@ class Lab:
         self._switch("link", "set", f"p-{name}", "master", "br0", "up")
         _run(*inside, "link", "set", "lo", "up")
         _run(*inside, "addr", "add", f"{self.address(name)}/24", "dev", "eth0")
-        _run(*inside, "link", "set", "eth0", "up")
+        _run(*inside, "link", "set", "eth0", "address", self._mac(name), "up")
+        if len(self.names) > _MOST_WITH_ARP:
+            others = (other for other in (HEAD, *self.names) if other != name)
+            lines = "".join(f"neigh add {self.address(other)} lladdr {self._mac(other)} dev eth0\n" for other in others)
+            subprocess.run([*inside, "-batch", "-"], input=lines, text=True, check=True, timeout=_UP_S)
+
+    def _mac(self, name: str) -> str:
+        return "02:00:" + ":".join(f"{int(number):02x}" for number in self.address(name).split("."))
 
     def address(self, name: str) -> str:
         """Return the address of a host."""
-        return f"{_NET}.{1 if name == HEAD else 10 + int(name[1:])}"
+        return f"{_NET if self._has_slurm else _NET_WITHOUT_SLURM}.{1 if name == HEAD else 10 + int(name[1:])}"
 
     def _write_config(self) -> None:
         names = (HEAD, *self.names)
-        hosts = "".join(f"{self.address(name)} {name}\n" for name in names if name != NAMELESS)
+        hosts = "".join(f"{self.address(name)} {name}\n" for name in names if name != NAMELESS or not self._has_slurm)
         (self.directory / "hosts").write_text("127.0.0.1 localhost\n" + hosts)
+        if not self._has_slurm:
+            return
         key = self.directory / "munge.key"
         key.write_bytes(os.urandom(1024))
         key.chmod(0o400)
@@ -349,31 +364,42 @@ def _shared_with_hosts(lab: Path) -> Iterator[Path]:
             yield path
 
 
+def _mount(*words: object) -> None:
+    _run("mount", *words)
+
+
 def _init(lab: Path, name: str) -> None:
     """Be process 1 of a host."""
-
-    def mount(*words: object) -> None:
-        _run("mount", *words)
-
     _run("hostname", name)
-    mount("-t", "proc", "proc", "/proc")
-    mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
-    mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/dev/shm")
+    _mount("-t", "proc", "proc", "/proc")
+    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
+    _mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/dev/shm")
     kept = [(path, Path("/run/shared") / str(number)) for number, path in enumerate(_shared_with_hosts(lab))]
     for path, aside in kept:
         aside.mkdir(parents=True)
-        mount("--rbind", path, aside)
-    mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp")
+        _mount("--rbind", path, aside)
+    _mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp")
     for path, aside in kept:
         path.mkdir(parents=True, exist_ok=True)
-        mount("--rbind", aside, path)
+        _mount("--rbind", aside, path)
+    _mount("--bind", lab / "hosts", "/etc/hosts")
+    if (lab / "slurm").exists():
+        _start_slurm(lab, name)
+    (lab / name / "ready").touch()
+    while True:  # the orphans of this host are its children
+        try:
+            os.wait()
+        except ChildProcessError:
+            time.sleep(0.2)
+
+
+def _start_slurm(lab: Path, name: str) -> None:
     if "proctrack/cgroup" in (lab / "slurm" / "slurm.conf").read_text():
-        mount("-t", "tmpfs", "tmpfs", _FREEZER.parent)
+        _mount("-t", "tmpfs", "tmpfs", _FREEZER.parent)
         _FREEZER.mkdir()
-        mount("-t", "cgroup", "-o", "freezer", "cgroup", _FREEZER)
-    mount("--bind", lab / "hosts", "/etc/hosts")
+        _mount("-t", "cgroup", "-o", "freezer", "cgroup", _FREEZER)
     Path("/etc/slurm").mkdir(exist_ok=True)
-    mount("--bind", lab / "slurm", "/etc/slurm")
+    _mount("--bind", lab / "slurm", "/etc/slurm")
     for place in ("/run/munge", "/run/slurmd"):
         Path(place).mkdir()
     home = lab / name
@@ -383,16 +409,10 @@ def _init(lab: Path, name: str) -> None:
     )
     os.environ["HOSTNAME"] = name
     _run(*(("slurmctld", "-i") if name == HEAD else ("slurmd", "-b")))
-    (home / "ready").touch()
-    while True:  # the orphans of this host are its children
-        try:
-            os.wait()
-        except ChildProcessError:
-            time.sleep(0.2)
 
 
 @contextmanager
-def cluster(hosts: int = 3, **options: int) -> Iterator[Lab]:
+def cluster(hosts: int = 3, **options: Any) -> Iterator[Lab]:
     """Install what is missing, and set a cluster up for as long as the context lasts."""
     prepare()
     before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
