@@ -58,14 +58,18 @@ class Ring(tg.Task):
     def take(self, ins, outs):
         self.state[0] += ins[0].get()[0] + 1
 
-    def committed(self, epoch):
-        if self.id == 0 and (epoch in self.victims or epoch - 1 in self.victims or epoch + 1 in self.victims):
-            self.note(f"committed-{epoch}")
-
     def note(self, name):
         path = Path(self.directory) / name
         if not path.exists():  # `committed` may be called again for an epoch after a failure
             path.write_text(str(time.monotonic_ns()))
+
+
+class First(Ring):
+    """Also notes when the epochs around each kill are committed."""
+
+    def committed(self, epoch):
+        if epoch in self.victims or epoch - 1 in self.victims or epoch + 1 in self.victims:
+            self.note(f"committed-{epoch}")
 
 
 def note_phases(directory):
@@ -80,11 +84,11 @@ def note_phases(directory):
     trace.hook = hook
 
 
-def run_job(directory, ranks, victims, nbytes):
+def run_job(directory, tasks, victims, nbytes):
     """Run one rank of the taskgraph job."""
     note_phases(directory)
-    job = tg.Job("recovery", ranks, epochs=FIRST + EVERY * len(victims) + 5, progress="off")
-    job.set_task_builder(lambda task_id: Ring(directory, victims, nbytes))
+    job = tg.Job("recovery", tasks, epochs=FIRST + EVERY * len(victims) + 5, progress="off")
+    job.set_task_builder(lambda task_id: (Ring if task_id else First)(directory, victims, nbytes))
     return job.start()
 
 
@@ -115,10 +119,10 @@ def run_ulfm(directory, victims):
     os._exit(0)
 
 
-def launch(kind, ranks, victims, nbytes=0):
+def launch(kind, ranks, victims, nbytes=0, tasks=None):
     """Run one job. Return the times that its ranks recorded, in milliseconds: by name, and by phase for each rank."""
     with tempfile.TemporaryDirectory() as directory:
-        arguments = [__file__, "--be", kind, directory, str(ranks), json.dumps(victims), str(nbytes)]
+        arguments = [__file__, "--be", kind, directory, str(tasks or ranks), json.dumps(victims), str(nbytes)]
         command = mpirun.command(ranks, arguments, ulfm=True)
         done = subprocess.run(command, capture_output=True, text=True, timeout=300)
         if done.returncode:
@@ -183,9 +187,9 @@ def main():
     parser.add_argument("--be", nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.be:
-        kind, directory, ranks, victims, nbytes = options.be
+        kind, directory, tasks, victims, nbytes = options.be
         victims = {int(epoch): rank for epoch, rank in json.loads(victims).items()}
-        return run_job(directory, int(ranks), victims, int(nbytes)) if kind == "job" else run_ulfm(directory, victims)
+        return run_job(directory, int(tasks), victims, int(nbytes)) if kind == "job" else run_ulfm(directory, victims)
     figures = {}
     for ranks in options.ranks:
         for nbytes, name in ((64, "64 B"), (options.mib << 20, f"{options.mib} MiB")):
