@@ -14,7 +14,7 @@ import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -56,16 +56,21 @@ class Form:
     def of(cls, state: Mapping[str, Any], *, is_open: bool = False) -> Form:
         """Return the form of protected state. Every value that is not an array counts as a byte string."""
         arrays = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
-        shapes = [(n, np.lib.format.dtype_to_descr(a.dtype), a.shape, a.flags.c_contiguous) for n, a in arrays.items()]
-        others = [name for name in state if name not in arrays]
-        text = repr((shapes, others)).encode()
-        number = int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
-        return cls(tuple(array.nbytes for array in arrays.values()), len(others), number, is_open)
+        shapes = tuple([(name, array.dtype, array.shape, array.flags.c_contiguous) for name, array in arrays.items()])
+        others = tuple([name for name in state if name not in arrays])
+        return cls(tuple([array.nbytes for array in arrays.values()]), len(others), _digest(shapes, others), is_open)
 
     def accepts(self, lengths: Sequence[int]) -> bool:
         """Return True if parts of these lengths can be a snapshot of this form."""
         more = len(lengths) - len(self.sizes) - self.variable
         return (more == 0 or (self.is_open and more > 0)) and tuple(lengths[: len(self.sizes)]) == self.sizes
+
+
+@lru_cache(64)  # most tasks of a job have the same form
+def _digest(shapes: tuple[tuple[str, np.dtype[Any], tuple[int, ...], bool], ...], others: tuple[str, ...]) -> int:
+    described = [(name, np.lib.format.dtype_to_descr(dtype), *rest) for name, dtype, *rest in shapes]
+    text = repr((described, list(others))).encode()
+    return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 
 
 class SlotMemory(NamedTuple):

@@ -24,7 +24,7 @@ from taskgraph._native.blocks import Blocks
 from taskgraph.backends.pages import Warming
 from taskgraph.backends.slot_file import Form, SlotMemory, StoredSnapshot, free_bytes, no_room
 from taskgraph.backends.slot_space import check_space, claim_space, claim_space_to_resume
-from taskgraph.backends.slots import SlotDir, owner_is_gone
+from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.program.device_memory import DeviceMemory
@@ -113,10 +113,10 @@ class SlotPool:
         Complete snapshots of dead processes count, because their slots can be taken over once they are free.
         """
         self._adopt()
-        coming = [one for one in self._slots.inventory(self._task) if owner_is_gone(self._table.owner(one.slot))]
+        coming = [one for one in self._slots.inventory(self._task) if self._slots.is_gone(self._table.owner(one.slot))]
         missing = self._slots.room - len(self.own) - len(coming)
         size = Blocks.size(self._block, self._rooms)
-        if missing * size > free_bytes(self._slots.path):
+        if missing > 0 and missing * size > free_bytes(self._slots.path):
             raise no_room(self._slots.path, size, f"{missing} such slots are needed")
         if at_once:
             for _ in range(missing):
@@ -127,7 +127,7 @@ class SlotPool:
         for index, cycle, owner in self._table.others(self._task):
             if len(self.own) >= self._slots.room:
                 return
-            if owner_is_gone(owner) and self._table.take(index, cycle, self._slots.owner):
+            if self._slots.is_gone(owner) and self._table.take(index, cycle, self._slots.owner):
                 self._make(index)
 
     def _add(self) -> int:

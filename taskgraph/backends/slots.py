@@ -62,6 +62,7 @@ class SlotDir:
         commit, or a `committed`."""
         self.owner = owner_word(Process.current())
         self.files = SlotFiles(path)
+        self._gone = {native.NOBODY}
 
     @classmethod
     def create(cls, path: Path, *, capacity: int = CAPACITY) -> SlotDir:
@@ -231,6 +232,15 @@ class SlotDir:
         """
         return Refusal.FENCED if self.table.free_below(boundary, generation) == native.FENCED else None
 
+    def is_gone(self, owner: int) -> bool:
+        """Return True if the owner of a slot will never write to it again: it is dead, or has given the slot up."""
+        if owner in self._gone:  # a process may leave thousands of slots
+            return True
+        if owner == self.owner or alive(Process(owner >> _START_BITS, owner & (1 << _START_BITS) - 1)):
+            return False
+        self._gone.add(owner)
+        return True
+
     def drop(self, index: int) -> None:
         """Give back a slot of this process that holds no complete snapshot, and its memory."""
         memory = SlotMemory(*self.table.memory(index))
@@ -243,10 +253,3 @@ class SlotDir:
 def owner_word(process: Process) -> int:
     """Encode a process in 64 bits. A pid has at most 22 bits, and a start time less than 42."""
     return process.pid << _START_BITS | process.start & (1 << _START_BITS) - 1
-
-
-def owner_is_gone(owner: int) -> bool:
-    """Return True if the owner of a slot will never write to it again: it is dead, or has given the slot up."""
-    if owner == native.NOBODY:
-        return True
-    return not alive(Process(owner >> _START_BITS, owner & (1 << _START_BITS) - 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Protocol, TypeAlias, overload
 
 import numpy as np
@@ -100,20 +101,22 @@ class Framework:
         Number of tasks of the job.
     is_primary : bool
         True if this rank runs the task, False on its backups.
-    logger : logging.Logger
-        Named ``taskgraph.task.<id>``.
     """
 
     def __init__(self, task_id: TaskId, num_tasks: int, is_primary: bool, shutdown: Callable[[int], None]) -> None:
         self.task_id = task_id
         self.num_tasks = num_tasks
         self.is_primary = is_primary
-        self.logger = logging.getLogger(f"taskgraph.task.{task_id}")
         self._shutdown = shutdown
         self._open = True
         self._state: dict[str, NDArray[Any] | Saved] = {}
         self._given: dict[str, ArrayLike] = {}
         self.parts: SavedParts | None = None  # for programs that run a loop
+
+    @cached_property
+    def logger(self) -> logging.Logger:
+        """The logger of this task, named ``taskgraph.task.<id>``."""
+        return logging.getLogger(f"taskgraph.task.{self.task_id}")
 
     @overload
     def protect(self, name: str, array: ArrayLike) -> NDArray[Any]: ...

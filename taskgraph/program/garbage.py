@@ -6,6 +6,8 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+_NEVER = 1 << 30
+
 
 @contextmanager
 def without_collections() -> Iterator[None]:
@@ -18,3 +20,15 @@ def without_collections() -> Iterator[None]:
         yield
     finally:
         gc.enable()
+
+
+@contextmanager
+def without_full_collections() -> Iterator[None]:
+    """Collect only young objects in this context. While the heap grows, each further quarter would cost a full one."""
+    before = gc.get_threshold()
+    gc.set_threshold(*before[:2], _NEVER)
+    try:
+        yield
+    finally:
+        if gc.get_threshold()[2] == _NEVER:  # else the program has made its own choice
+            gc.set_threshold(*gc.get_threshold()[:2], before[2])

@@ -14,13 +14,14 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.bindings import Bindings, is_referred_to
+from taskgraph._native.bindings import Bindings, first_changed, is_referred_to
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 
@@ -139,7 +140,14 @@ class ProtectedNames:
         self.bindings = Bindings(self._views.values())
         self._links = self._current_links()
 
-    def check_memory(self) -> None:
+    @property
+    def _are_as_settled(self) -> bool:
+        """Whether all names and arrays are as they were when `init` or `settle` returned. This is quick."""
+        bindings = Bindings(self._views.values())
+        bindings.links = self._links
+        return first_changed([bindings]) < 0
+
+    def _check_memory(self) -> None:
         """Check that every protected array has its original memory, shape and type. Raises UsageError if not."""
         for name, view in self._views.items():
             array = view.base
@@ -159,7 +167,10 @@ class ProtectedNames:
         UsageError
             A protected array has lost a name that it must keep, or its shape or type was changed in place.
         """
-        self.check_memory()
+        if self._are_as_settled:
+            self.bindings.links = self._links
+            return
+        self._check_memory()
         for state, view in self._views.items():
             if not is_referred_to(view):
                 raise UsageError(
@@ -182,7 +193,16 @@ class ProtectedNames:
         self._links = self.bindings.links = self._current_links()
 
     def put_back(self) -> None:
-        """Reset names to what they referred to at the last boundary: an interrupted epoch may have changed them."""
+        """Reset names to what they referred to at the last boundary: an interrupted epoch may have changed them.
+
+        Raises
+        ------
+        UsageError
+            The shape or type of a protected array was changed in place.
+        """
+        if self._are_as_settled:
+            return
+        self._check_memory()
         for owner, key, value in self._links:
             step = Step(isinstance(owner, dict | list), key)
             if value is not None and step.follow(owner) is not value:
@@ -317,7 +337,7 @@ def _parts_of(owner: Any) -> Iterable[tuple[Step, Any]]:
             return ()
         items = list(owner.items()) if isinstance(owner, dict) else enumerate(owner)  # a copy: threads may add items
         return [(Step(True, key), value) for key, value in items]
-    kind = type(owner)
+    kind: type = type(owner)
     if kind.__module__.startswith("taskgraph."):  # references that the framework holds are not names of the task
         return ()
     attributes = list(getattr(owner, "__dict__", {}).items())
@@ -327,6 +347,7 @@ def _parts_of(owner: Any) -> Iterable[tuple[Step, Any]]:
     ]
 
 
+@lru_cache(256)
 def _slots_of(kind: type) -> tuple[Step, ...]:
     """Return the attributes that a class defines with ``__slots__``."""
     return tuple(

@@ -246,6 +246,7 @@ class Replicas:
         self.asked = NO_END
         self.may_ask = True
         self.has_calls = False
+        self._with_calls: set[CommitCalls] = set()
         self._generators: SharedGenerators | None = None
 
     def __iter__(self) -> Iterator[Replica]:
@@ -271,7 +272,6 @@ class Replicas:
         for snapshot in restore.snapshots:
             replica = before.get(snapshot.task) or self._make(snapshot.task, True, snapshots)
             self._runner.caller = snapshot.task
-            replica.names.check_memory()
             replica.names.put_back()
             committed_called[snapshot.task] = snapshots.restore(snapshot, replica)
             self._runner.caller = None
@@ -318,7 +318,8 @@ class Replicas:
 
     def _list_primaries(self) -> None:
         self.primaries.sort(key=lambda replica: replica.id)
-        self._count_calls()
+        self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
+        self.has_calls = bool(self._with_calls)
         self._tasks = [replica.task for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
         self.bindings = [replica.names.bindings for replica in self.primaries]
@@ -436,16 +437,19 @@ class Replicas:
         keywords: Mapping[str, Any],
     ) -> None:
         calls.add(epoch, function, arguments, keywords)
+        self._with_calls.add(calls)
         self.has_calls = True
 
     def forget_calls(self, task: TaskId, calls_done: int) -> None:
         """Drop the calls numbered below `calls_done`, which another host has made, if this rank runs the task."""
         if task in self._all and self._all[task].context is not None:
             self._all[task].calls.forget(calls_done)
-            self._count_calls()
+            self._note_if_done(self._all[task].calls)
 
-    def _count_calls(self) -> None:
-        self.has_calls = any(replica.calls for replica in self.primaries)
+    def _note_if_done(self, calls: CommitCalls) -> None:
+        if not calls:
+            self._with_calls.discard(calls)
+            self.has_calls = bool(self._with_calls)
 
     def committed(self, task: TaskId, start: Epoch, stop: Epoch, snapshots: RestoreSource) -> None:
         """Call ``committed`` of a task for the epochs from `start` up to, but not including, `stop`.
@@ -462,7 +466,7 @@ class Replicas:
                 snapshots.note_calls(task, made)
             if replica.overrides_committed:
                 self._call(replica, partial(replica.task.committed, epoch))
-        self._count_calls()
+        self._note_if_done(replica.calls)
 
     def exit(self, tasks: Iterable[TaskId]) -> None:
         """Call ``exit`` of tasks, as the job is over."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from types import FrameType
 from typing import Any
 
@@ -22,6 +23,7 @@ from taskgraph.backends.transport import Handlers, Transport
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 from taskgraph.program.codec import Codec
+from taskgraph.program.garbage import without_full_collections
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
@@ -42,6 +44,9 @@ Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
 
 _TOPICS = {int(topic): topic for topic in Topic}
 """Looked up for every message: calling the enumeration takes 0.4 us more."""
+
+_MANY_TASKS = 256
+"""With more tasks than this, full collections of garbage would delay the first commit of a generation."""
 
 _COMMITTING = (Topic.CONTRIBUTION, Topic.COMMIT, Topic.WATERMARKS_UP, Topic.WATERMARKS_DOWN)
 _ENDING = (Topic.OVER, Topic.OVER_ACK, Topic.LEAVE)
@@ -108,6 +113,7 @@ class Worker:
         """While compiled code waits for a commit, a copy that only needs storing is stored on arrival."""
         self._arrived: ArrivedCopy | None = None
         self._fast_commit: FastCommit | None = None
+        self._until_first_commit = ExitStack()
 
     def run(self) -> int:
         """Run the job to its end.
@@ -168,6 +174,7 @@ class Worker:
 
     def close(self) -> int:
         """Release all resources. Return the number of sends that MPI has not completed."""
+        self._until_first_commit.close()
         self._runner.close()
         return self._transport.close() if self._transport is not None else 0
 
@@ -220,6 +227,9 @@ class Worker:
     def _run_generation(self, decision: Decision, history: History) -> None:
         """Adopt a decision, and execute the actions of the member until the rank leaves or the generation is over."""
         self._decision = decision
+        self._until_first_commit.close()
+        if len(decision.layout.primaries_of(self._rank)) > _MANY_TASKS:
+            self._until_first_commit.enter_context(without_full_collections())
         self._queue.clear()
         self._runner.close()
         self._runner.caller = None
@@ -273,6 +283,8 @@ class Worker:
         """
         epoch = action.epoch
         fast_commit = self._fast_commit = self._begin_fast_path()
+        if fast_commit is not None or epoch > self._decision.boundary:
+            self._until_first_commit.close()
         with_callback = [replica.id for replica in self._replicas.primaries if replica.overrides_committed]
         called = -1 if fast_commit is None else fast_commit.safe
         has_backups = self._transport is not None and self._member.has_backups
