@@ -100,7 +100,7 @@ LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-
 libraries-test: $(LIBRARY_TESTS)
 
 adapters-test: build
-	pip install --quiet rdkit igraph lightgbm pint zarr
+	pip install --quiet rdkit igraph lightgbm pint zarr jax
 	$(PYTEST) -m '' tests/loop/test_adapters.py
 
 training-test: build $(VENV)/.torch
