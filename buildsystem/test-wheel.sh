@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the wheel of dist/ without a compiler, and let the first program of the README survive a kill with each MPI.
+# Install the wheel of dist/ without a compiler, and let the programs of the README survive a kill with each MPI.
 # The argument is a directory for the Pythons. Debian's Open MPI is unpacked for this test alone, and not installed.
 set -euo pipefail
 mkdir -p "$1"
@@ -9,7 +9,20 @@ home=$(realpath "$1")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/relax.py"
-awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/fit.py"
+awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/ring.py"
+cat >"$work/lines.py" <<'END'
+import os
+from mpi4py import MPI
+import taskgraph as tg
+
+path = f"lines{MPI.COMM_WORLD.rank}"
+open(path, "w").close()
+for step in tg.steps(200):  # only the preloaded library sees what MPI writes
+    file = MPI.File.Open(MPI.COMM_SELF, path, MPI.MODE_WRONLY | MPI.MODE_APPEND)
+    file.Write(b"x")
+    file.Close()
+print("bytes:", os.path.getsize(path), "of rank", MPI.COMM_WORLD.rank)
+END
 
 # The programs of the system, without compilers and MPIs.
 mkdir "$work/bin"
@@ -44,13 +57,13 @@ as_user() {
     (cd "$work" && env -i "HOME=$work" "PATH=$venv/bin:$work/debian/usr/bin:$work/bin" "${settings[@]}" timeout 300 "$@")
 }
 
-# Let a process of the program $1 die. It has to say that it survived, and print $2.
+# Let a process of the program $1 die at $2. It has to say that it survived, and print $3.
 survives() {
     local said
-    said=$(as_user env 'TASKGRAPH_FAULTS=kill rank=2 step=100' taskgraph run -n 4 "$1" 2>&1) &&
-        grep -q 'fault injected' <<<"$said" && grep -q '1 failure survived' <<<"$said" && grep -qF "$2" <<<"$said" ||
+    said=$(as_user env "TASKGRAPH_FAULTS=kill rank=1 $2" taskgraph run -n 2 "$1" 2>&1) &&
+        grep -q 'fault injected' <<<"$said" && grep -q '1 failure survived' <<<"$said" && grep -qF "$3" <<<"$said" ||
         fail "$1 has not survived:"$'\n'"$said"
-    echo "  $1 has survived a kill: $2"
+    echo "  $1 has survived a kill: $3"
 }
 
 for version in $PYTHONS; do
@@ -70,8 +83,9 @@ for version in $PYTHONS; do
         found=$(as_user python -c 'from taskgraph.backends.mpi_version import built_with; print(built_with())')
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"
-        survives relax.py '[1. 2. 3. 4.]'
-        survives fit.py '[0. 1. 2. 3.]'  # it sends through the compiled transport
+        survives relax.py step=3900 '4000 [0.982 1.962 2.944 3.925]'
+        survives ring.py epoch=500 3.46945716258  # it sends through the compiled transport
+        survives lines.py step=150 'bytes: 200 of rank 1'
         rm -rf "$venv"
     done
 done
