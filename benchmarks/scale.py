@@ -190,7 +190,7 @@ def crowd(ranks, per_host):
     """Print the costs of one size as JSON. This process ends without waiting for its threads."""
     from taskgraph.backends import etcd_server
     from taskgraph.protocol.decision import Decision
-    from taskgraph.runtime.sidecar import recovery
+    from taskgraph.runtime.sidecar import recovery, sidecar
 
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
     sys.setswitchinterval(1.0)  # each thread that waits for the GIL wakes this often
@@ -198,6 +198,7 @@ def crowd(ranks, per_host):
     with (
         tempfile.TemporaryDirectory() as directory,
         mock.patch.object(recovery, "read_inventory", lambda memory: memory.snapshots),
+        mock.patch.multiple(sidecar, POLL_S=LONG_S, JUMP_S=2 * LONG_S),  # idle threads would fill a core
         mock.patch.object(Decision, "decode", functools.cache(Decision.decode)),  # one copy for all threads
     ):
         server = etcd_server.start(Path(directory, "etcd"), 60.0, addresses=["127.0.0.2"], ends_with_parent=True)

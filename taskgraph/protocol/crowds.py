@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from taskgraph.ids import Rank
 
-RANKS_PER_S = 2000
+CONNECTS_PER_S = 1000
 """So many ranks connect to etcd in a second."""
+RANKS_PER_S = 2000
+"""etcd is expected to pass an event on to at least so many ranks in a second."""
 
 
 def turn_s(rank: Rank) -> float:
     """Return how long a rank waits before it connects, in seconds. It runs meanwhile, and misses no event."""
-    return rank / RANKS_PER_S
+    return rank / CONNECTS_PER_S
 
 
 def operation_s(ranks: int) -> float:

@@ -65,6 +65,8 @@ class StacksOnRequest:
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Write the stacks into the file of the request, if there is one. No other thread runs meanwhile."""
+        if not os.access(self._wanted, os.F_OK):
+            return _LOOK_S
         with suppress(OSError), open(os.open(self._wanted, os.O_WRONLY), "wb") as file:
             faulthandler.dump_traceback(file)
             for frame, line in traceback.walk_stack(top) if (top := self._suspended()) else ():

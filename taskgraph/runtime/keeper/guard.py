@@ -15,6 +15,7 @@ from pathlib import Path
 from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.files import lock, open_private, read_process, write_atomically
 from taskgraph.backends.launcher import LAUNCHERS_OWN
+from taskgraph.backends.process_handle import ProcessHandle
 from taskgraph.backends.processes import Condition, Process, alive, all_processes, condition, unbound
 from taskgraph.protocol.keeper_phases import LONGEST_START_S
 from taskgraph.runtime.host.directory import HostDir
@@ -79,17 +80,21 @@ class KeeperGuard:
         self._left = attempts
         self._starting: tuple[int, float] | None = None
         self._named_by = math.inf
+        self._living: ProcessHandle | None = None  # cheaper to ask than the files
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Check that the keeper is alive."""
+        if self._living is not None and self._living.condition() is not Condition.GONE:
+            return self.EVERY_S
+        self._forget()
         keeper = read_process(self._directory.keeper)
         lives = keeper is not None and alive(keeper)
         if self._starting is not None:
             if not lives and now < self._starting[1]:
                 return self.EVERY_S / 5
             self._release()
-        if lives:
-            self._named_by = math.inf
+        if keeper is not None and lives:
+            self._named_by, self._living = math.inf, ProcessHandle(keeper)
             return self.EVERY_S
         if not self._directory.exists():
             return math.inf  # the keeper has cleaned up: no keeper is needed
@@ -107,6 +112,7 @@ class KeeperGuard:
 
     def finish(self, coordinator: Coordinator) -> None:
         """Stop watching. If the keeper is dead now, start one that cleans up after the ranks."""
+        self._forget()
         self._release()
         keeper = read_process(self._directory.keeper)
         if keeper is not None and not alive(keeper) and self._directory.exists():
@@ -124,6 +130,11 @@ class KeeperGuard:
         self._left -= 1
         self._starting = (locked, now + self.START_S)
         _spawn(self._directory)
+
+    def _forget(self) -> None:
+        if self._living is not None:
+            self._living.close()
+            self._living = None
 
     def _release(self) -> None:
         if self._starting is not None:

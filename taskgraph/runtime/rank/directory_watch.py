@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 
 from taskgraph.backends.coordinator import Coordinator
@@ -25,10 +26,11 @@ class DirectoryWatch:
 
     def __init__(self, site: Site, directory: HostDir, ask_end: Callable[[Ending], object]) -> None:
         self._site, self._directory, self._ask_end = site, directory, ask_end
+        self._slots = os.fspath(directory.slots)
 
     def ending(self) -> Ending | None:
         """Return the ending of the attempt, or None if the directory is there."""
-        if self._directory.slots.is_dir():
+        if os.access(self._slots, os.F_OK):
             return None
         message = (
             f"the files of the job in {self._directory.base} on host {self._site.host} were removed, as systemd does "

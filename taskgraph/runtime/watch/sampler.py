@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import resource
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 from taskgraph.ids import Generation, Host, Rank
 from taskgraph.protocol.pulse import JobPosition
@@ -197,7 +197,7 @@ class Sampler:
         own = RankRecord(
             rank=self._rank,
             host=self._host,
-            memory_bytes=int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize(),
+            memory_bytes=_memory_bytes(),
             seen_at=time.time(),
             activity=activity,
             waits_for=waits_for[: bounds.TEXT],
@@ -234,6 +234,14 @@ def _racing() -> Iterator[None]:
         yield
     except Exception:
         log.debug("a look at this rank has failed", exc_info=True)
+
+
+def _memory_bytes() -> int:
+    descriptor = os.open("/proc/self/statm", os.O_RDONLY)  # few calls: after each one this thread waits for the GIL
+    try:
+        return int(os.read(descriptor, 256).split()[1]) * resource.getpagesize()
+    finally:
+        os.close(descriptor)
 
 
 def _sleeps() -> int:
