@@ -206,6 +206,11 @@ def launch_line(
     return [*words, "-n", str(where.ranks), *options, *program]
 
 
+_LONGEST_ARGUMENT = 100_000
+_MOST_NODE_FILES = 16  # srun reads its file when it starts
+_node_files: list[int] = []
+
+
 def srun_line(
     srun: str, ranks_of: Mapping[str, int], threads: int, options: Sequence[str], program: Sequence[str]
 ) -> list[str]:
@@ -214,10 +219,22 @@ def srun_line(
     if len(counts) == 1:
         places = [f"--nodes={len(ranks_of)}", f"--nodelist={','.join(ranks_of)}", f"--ntasks-per-node={counts.pop()}"]
     else:
-        repeated = ",".join(f"{host}*{ranks}" for host, ranks in ranks_of.items())  # an argument has at most 128 KiB
-        places = ["--distribution=arbitrary", f"--nodelist={repeated}"]
+        each_rank = [host for host, ranks in ranks_of.items() for _ in range(ranks)]
+        places = ["--distribution=arbitrary", f"--nodelist={_node_list(each_rank)}"]
     ours = ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", f"--cpus-per-task={threads}"]
     return [srun, *ours, f"--ntasks={sum(ranks_of.values())}", *places, *options, *program]
+
+
+def _node_list(hosts: Sequence[str]) -> str:
+    """Return hosts for srun: as a list, or as a file in the memory of this process if that is too long for Linux."""
+    if len(listed := ",".join(hosts)) <= _LONGEST_ARGUMENT:
+        return listed
+    _node_files.append(descriptor := os.memfd_create("nodelist"))
+    if len(_node_files) > _MOST_NODE_FILES:
+        os.close(_node_files.pop(0))
+    with open(descriptor, "w", encoding="utf-8", closefd=False) as file:
+        file.writelines(f"{host}\n" for host in hosts)
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
 def keeps_children(where: Where, options: Sequence[str], environ: Mapping[str, str]) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -92,6 +95,9 @@ def test_hosts_are_matched_with_names_as_if_each_pair_were_compared(hosts: list[
     assert found == {host: sorted(name for name in names if is_same(host, name)) for host in hosts}
 
 
-def test_the_arguments_of_srun_fit_the_limit_of_the_kernel():
+def test_the_arguments_of_srun_fit_the_limit_of_the_kernel_and_still_place_each_rank():
     ranks_of = {f"nid{host:06d}": 8 + host % 2 for host in range(4000)}
-    assert max(map(len, srun_line("srun", ranks_of, 1, [], ["true"]))) < 128 << 10
+    line = srun_line("srun", ranks_of, 1, [], ["true"])
+    assert max(map(len, line)) < 128 << 10
+    file = next(word.removeprefix("--nodelist=") for word in line if word.startswith("--nodelist="))
+    assert Counter(Path(file).read_text().split()) == ranks_of

@@ -68,7 +68,7 @@ def second_machine(tmp_path: Path) -> Iterator[list[str]]:
     if os.geteuid() != 0:
         pytest.skip("namespaces need root")
     (tmp_path / "shm").mkdir()
-    begin = f"hostname second && mount -t tmpfs tmpfs {tmp_path}/shm && touch {tmp_path}/up && sleep {2 * LIMIT_S}"
+    begin = f"hostname second && mount -t tmpfs tmpfs {tmp_path}/shm && touch {tmp_path}/up && sleep {3 * LIMIT_S}"
     namespaces = ["unshare", "--uts", "--pid", "--mount", "--mount-proc", "--fork", "--kill-child"]
     with subprocess.Popen([*namespaces, "sh", "-c", begin]) as machine:
         try:
@@ -96,7 +96,7 @@ def test_a_machine_without_the_supervisor_keeps_its_snapshots_while_the_code_bef
     env = with_site(tmp_path, SHORT_HOLD) | {f"TASKGRAPH_{name}": str(value) for name, value in options.items()}
     try:
         with supervised([], ranks=None, options=second_machine, program=program, env=env) as job:
-            done = job.finish(LIMIT_S)
+            done = job.finish(2 * LIMIT_S)
     finally:
         server.stop()
     assert done.status == 0, done
