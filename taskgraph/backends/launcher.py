@@ -187,18 +187,23 @@ def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
     tasks = environ.get("SLURM_STEP_NUM_TASKS", "1")
     if tasks != "1" and environ.get("SLURM_PROCID") == "0":
         log.warning(
-            "taskgraph: srun has started %s processes without PMI, so each is a job of its own. To make them one job, "
+            "srun has started %s processes without PMI, so each is a job of its own. To make them one job, "
             "give srun --mpi=pmix or --mpi=pmi2, or use 'taskgraph run'",
             tasks,
         )
 
 
-def warn_of_mortality(ranks: int, environ: Mapping[str, str], argv: Sequence[str]) -> None:
+def warn_of_mortality(ranks: int, environ: Mapping[str, str], argv: Sequence[str], *, uses_steps: bool = False) -> None:
     """Log a warning if the death of one rank ends the job.
 
     There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
     """
-    if ranks > 1 and not survives(environ) and not from_environment("supervised", environ):
+    if ranks == 1 or from_environment("supervised", environ):
+        return
+    if uses_steps:
+        command = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
+        log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", command)
+    elif not survives(environ):
         other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
         log.warning(
             "this job ends when one of its ranks dies; to survive that, start it with%s: %s",

@@ -38,3 +38,8 @@ def test_the_warning_comes_where_it_is_true(caplog, ranks, environ, words):
     with caplog.at_level(logging.WARNING):
         warn_of_mortality(ranks, environ, ["python", "d.py"])
     assert [words in record.getMessage() for record in caplog.records] == ([True] if words else [])
+
+
+def test_a_program_with_steps_is_sent_to_taskgraph_run_also_under_ulfm(caplog):
+    warn_of_mortality(4, ULFM, ["python", "d.py", "a b"], uses_steps=True)
+    assert caplog.text.endswith("start it with: taskgraph run -n 4 d.py 'a b'\n")

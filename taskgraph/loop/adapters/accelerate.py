@@ -1,4 +1,7 @@
-"""Accelerate: each of its loaders has the method `state_dict`, which fails unless the loader is one of torchdata."""
+"""Accelerate: each of its loaders has the method `state_dict`, which fails unless the loader is one of torchdata.
+
+Tested with 1.16.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""cffi: the code before the loop loads its libraries again."""
+"""cffi: the code before the loop loads its libraries again.
+
+Tested with 2.1.
+"""
 
 from __future__ import annotations
 

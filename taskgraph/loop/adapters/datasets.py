@@ -1,4 +1,7 @@
-"""Hugging Face's data sets: the `state_dict` of a shuffled stream lacks the examples that wait in its buffer."""
+"""Hugging Face's data sets: the `state_dict` of a shuffled stream lacks the examples that wait in its buffer.
+
+Tested with 5.2.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ def _has_buffer(examples: Any) -> bool:
 
 
 def _lacks_position(stream: Any) -> str | None:
-    require("datasets 5.0", stream, "_ex_iterable")
+    require("datasets 5.2", stream, "_ex_iterable")
     return "the state_dict of a shuffled stream lacks its buffer" if _has_buffer(stream._ex_iterable) else None
 
 

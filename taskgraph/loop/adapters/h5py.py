@@ -1,4 +1,7 @@
-"""h5py, for `taskgraph.steps`: a boundary flushes each open file, and a resume reopens it."""
+"""h5py, for `taskgraph.steps`: a boundary flushes each open file, and a resume reopens it.
+
+Tested with 3.16.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""JAX: an array returns to its devices, with its sharding. What `jax.jit` returns only calls a function."""
+"""JAX: an array returns to its devices, with its sharding. What `jax.jit` returns only calls a function.
+
+Tested with 0.10.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""joblib: its cache on disk belongs to the process."""
+"""joblib: its cache on disk belongs to the process.
+
+Tested with 1.6.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""LAMMPS is not protected: after `read_restart` it needs the fixes, dumps and computes of its input again."""
+"""LAMMPS is not protected: after `read_restart` it needs the fixes, dumps and computes of its input again.
+
+Tested with 2025.07.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""LightGBM: a copy of a booster lacks its training data."""
+"""LightGBM: a copy of a booster lacks its training data.
+
+Tested with 4.7.
+"""
 
 from __future__ import annotations
 

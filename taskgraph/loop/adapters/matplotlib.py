@@ -1,4 +1,7 @@
-"""matplotlib: the figures of pyplot are state."""
+"""matplotlib: the figures of pyplot are state.
+
+Tested with 3.11.
+"""
 
 from __future__ import annotations
 

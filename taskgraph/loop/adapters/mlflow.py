@@ -1,4 +1,7 @@
-"""MLflow, for `taskgraph.steps`: a resumed job goes on in its first run, and logs no point of it twice."""
+"""MLflow, for `taskgraph.steps`: a resumed job goes on in its first run, and logs no point of it twice.
+
+Tested with 3.19.
+"""
 
 from __future__ import annotations
 

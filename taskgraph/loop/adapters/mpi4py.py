@@ -1,4 +1,7 @@
-"""mpi4py, for `taskgraph.steps`: its objects are made again, and an active request puts a boundary off."""
+"""mpi4py, for `taskgraph.steps`: its objects are made again, and an active request puts a boundary off.
+
+Tested with 4.1.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""mpi4py-fft, for `taskgraph.steps`: plans and pencils are made again. A `DistArray` is an array like any other."""
+"""mpi4py-fft, for `taskgraph.steps`: plans and pencils are made again. A `DistArray` is an array like any other.
+
+Tested with 2.0.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""netCDF4, for `taskgraph.steps`: a boundary synchronizes each open data set, and a resume reopens it."""
+"""netCDF4, for `taskgraph.steps`: a boundary synchronizes each open data set, and a resume reopens it.
+
+Tested with 1.7.
+"""
 
 from __future__ import annotations
 

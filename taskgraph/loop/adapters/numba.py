@@ -1,4 +1,7 @@
-"""numba: compiled functions draw from generators that each thread has for itself, and that no script can seed."""
+"""numba: compiled functions draw from generators that each thread has for itself, and that no script can seed.
+
+Tested with 0.68.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""pandas: tables, and readers of tables in chunks."""
+"""pandas: tables, and readers of tables in chunks.
+
+Tested with 3.1.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""PETSc, for `taskgraph.steps`: vectors, sparse matrices and the clock of a `TS` are saved. The rest is made again."""
+"""PETSc, for `taskgraph.steps`: vectors, sparse matrices and the clock of a `TS` are saved. The rest is made again.
+
+Tested with 3.24.
+"""
 
 from __future__ import annotations
 

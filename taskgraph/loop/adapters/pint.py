@@ -1,4 +1,7 @@
-"""Pint: an unpickled quantity belongs to the registry of the application, and not to its own."""
+"""Pint: an unpickled quantity belongs to the registry of the application, and not to its own.
+
+Tested with 0.25.
+"""
 
 from __future__ import annotations
 

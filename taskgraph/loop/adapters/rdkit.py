@@ -1,4 +1,7 @@
-"""RDKit: the pickle of a molecule lacks its properties, and has its coordinates in single precision."""
+"""RDKit: the pickle of a molecule lacks its properties, and has its coordinates in single precision.
+
+Tested with 2026.9.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Rich: a progress bar may stand between a loop and its steps. The restarted function makes a new one."""
+"""Rich: a progress bar may stand between a loop and its steps. The restarted function makes a new one.
+
+Tested with 15.0.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""safetensors puts its file in place by a raw system call, which the journal of output files cannot see."""
+"""safetensors puts its file in place by a raw system call, which the journal of output files cannot see.
+
+Tested with 0.8.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""SciPy: the factors of a sparse matrix never change, and cannot be pickled."""
+"""SciPy: the factors of a sparse matrix never change, and cannot be pickled.
+
+Tested with 1.17.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Shapely: the pickle of a geometry lacks its precision."""
+"""Shapely: the pickle of a geometry lacks its precision.
+
+Tested with 2.2.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""scikit-learn: its compiled objects are restored in place."""
+"""scikit-learn: its compiled objects are restored in place.
+
+Tested with 1.9.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""SymPy: the class of an expression would evaluate it, so ``2*(x + 1)`` would come back as ``2*x + 2``."""
+"""SymPy: the class of an expression would evaluate it, so ``2*(x + 1)`` would come back as ``2*x + 2``.
+
+Tested with 1.14.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""TensorBoard, for `taskgraph.steps`: a writer that is made again goes on in the file of the first one."""
+"""TensorBoard, for `taskgraph.steps`: a writer that is made again goes on in the file of the first one.
+
+Tested with 2.22.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def _go_on_in(writer: Any, path: str, _: object) -> None:
 def _event_files() -> Iterator[OpenFile]:
     cls = imported("tensorboard.summary.writer.event_file_writer.EventFileWriter")
     for writer in instances_of(cls) if cls is not None else ():
-        require("TensorBoard 2.21", writer, "_async_writer", "_file_name", "_general_file_writer")
+        require("TensorBoard 2.22", writer, "_async_writer", "_file_name", "_general_file_writer")
         _flush(writer)
         yield OpenFile(writer._file_name, partial(_flush, writer), is_log=True, reopen=partial(_go_on_in, writer))
 

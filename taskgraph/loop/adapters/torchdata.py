@@ -1,4 +1,7 @@
-"""torchdata: the `state_dict` of a `StatefulDataLoader` is only as complete as that of its data set."""
+"""torchdata: the `state_dict` of a `StatefulDataLoader` is only as complete as that of its data set.
+
+Tested with 0.11.
+"""
 
 from __future__ import annotations
 

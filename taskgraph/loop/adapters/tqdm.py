@@ -1,4 +1,7 @@
-"""tqdm: a bar may stand between a loop and its steps. The restarted function makes a new one."""
+"""tqdm: a bar may stand between a loop and its steps. The restarted function makes a new one.
+
+Tested with 4.70.
+"""
 
 from __future__ import annotations
 

@@ -105,7 +105,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         try:
             site = meet(communicator, definition.config, attempt, job)
             if site.rank == ROOT:
-                warn_of_mortality(communicator.size, os.environ, sys.orig_argv)
+                warn_of_mortality(
+                    communicator.size, os.environ, sys.orig_argv, uses_steps=definition.config.placement == "steps"
+                )
                 _warn_of_slow_network(site)
             if (compare := definition.compare) is not None:
                 together(communicator, partial(compare, communicator))
@@ -155,7 +157,7 @@ def _warn_of_slow_network(site: Site) -> None:
     is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
     if is_unasked and (device := lost_to_ulfm(fast_devices(), None)) is not None:
         log.warning(
-            "taskgraph: with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and "
+            "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and "
             "survives a death by a new launch",
             device,
         )

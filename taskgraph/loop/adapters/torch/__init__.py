@@ -1,4 +1,7 @@
-"""PyTorch: tensors, modules, optimizers, loaders, shards, devices and random numbers."""
+"""PyTorch: tensors, modules, optimizers, loaders, shards, devices and random numbers.
+
+Tested with 2.13.
+"""
 
 from __future__ import annotations
 
