@@ -11,7 +11,7 @@ import numpy as np
 
 import taskgraph as tg
 
-STEPS = 40
+STEPS = 28
 STEP_S = 0.5
 
 

@@ -24,6 +24,8 @@ RANKS, PER_HOST = map(int, os.environ.get("SCALE", "128x4").split("x"))
 LIMIT_S = 60.0 + 3 * RANKS
 """For each phase. All ranks may share two cores."""
 OPTIONS = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_LEASE_S": str(max(5, RANKS // 6)), "TASKGRAPH_PROGRESS": "off"}
+NAPS = {"mpi_yield_when_idle": 1, "threads_pthreads_yield_strategy": "nanosleep", "threads_pthreads_nanosleep_time": 20_000_000}
+"""A rank that waits in MPI sleeps 20 ms between polls. If all of them spun on two cores, etcd would get no turn."""
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="hosts on one machine need root"),
@@ -75,7 +77,7 @@ def launched(lab: Lab, ssh: str, hosts: list[str], ranks: int, kind: str) -> Ite
     hostfile, log = lab.directory / "hostfile", lab.directory / "job.log"
     hostfile.write_text("".join(f"{host} slots={PER_HOST}\n" for host in hosts))
     options = ["-n", ranks, "--hostfile", hostfile, "--prtemca", "plm_ssh_agent", ssh]
-    options += ["--mca", "mpi_yield_when_idle", "1"]  # no host knows that the others have the same cores
+    options += [word for setting in NAPS.items() for word in ("--mca", *setting)]
     env = {"PYTHONPATH": str(ROOT), "TASKGRAPH_CHECKPOINT": str(lab.directory / "store"), **OPTIONS}
     words = lab.command(hosts[0], [sys.executable, "-m", "taskgraph", "run", *options, ring.__file__, kind, RANKS], env)
     with open(log, "w") as out, subprocess.Popen(words, stdout=out, stderr=out, stdin=subprocess.DEVNULL) as process:
