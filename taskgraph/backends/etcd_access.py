@@ -57,9 +57,10 @@ class EtcdAccess:
         """Return the same access with another time limit for each operation."""
         return replace(self, timeout_s=timeout_s)
 
-    def for_sidecar(self, ranks: int) -> EtcdAccess:
+    def for_sidecar(self, ranks: int, lease_s: float) -> EtcdAccess:
         """Return the same access with the time limits of a sidecar in a job of so many ranks."""
-        return replace(self, timeout_s=operation_s(ranks), attempt_s=operation_s(ranks))
+        limit_s = operation_s(ranks, lease_s)
+        return replace(self, timeout_s=limit_s, attempt_s=limit_s)
 
     def encode(self) -> str:
         """Return the access as JSON, with the secrets in plain text."""

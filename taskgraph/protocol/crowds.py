@@ -18,9 +18,12 @@ def turn_s(rank: Rank) -> float:
     return rank / CONNECTS_PER_S
 
 
-def operation_s(ranks: int) -> float:
-    """Return the time limit for one call of a sidecar, in seconds. The sidecar tries again."""
-    return max(2.0, ranks / RANKS_PER_S)
+def operation_s(ranks: int, lease_s: float) -> float:
+    """Return the time limit for one call of a sidecar, in seconds. The sidecar tries again.
+
+    A long lease is the user's word that etcd may be slow. Sidecars that gave up early would slow it down further.
+    """
+    return max(2.0, ranks / RANKS_PER_S, lease_s / 3)
 
 
 def lease_s(configured_s: float, ranks: int) -> float:

@@ -78,8 +78,12 @@ def test_a_signal_to_all_ranks_makes_one_event_and_a_second_signal_another():
 
 @given(st.integers(1, 100_000))
 def test_a_lease_outlasts_its_renewal_by_the_slowest_call(ranks: int):
-    assert crowds.lease_s(3.0, ranks) * 2 / 3 >= crowds.operation_s(ranks) - 1e-9
+    assert crowds.lease_s(3.0, ranks) * 2 / 3 >= crowds.operation_s(ranks, crowds.lease_s(3.0, ranks)) - 1e-9
     assert crowds.lease_s(2.0, min(ranks, 2000)) == 2.0
+
+
+def test_a_long_lease_gives_a_slow_etcd_more_time_for_each_call():
+    assert [crowds.operation_s(128, lease_s) for lease_s in (3.0, 30.0)] == [2.0, 10.0]
 
 
 NAMES = st.lists(st.from_regex(r"(u@)?[aAb](\.[ab]){0,2}( on x)?", fullmatch=True), unique=True, max_size=6)

@@ -356,7 +356,8 @@ class Keeper:
 
         spec = self._spec
         is_early = spec.etcd in ("none", "elsewhere")  # a keeper that may run etcd has to know who else needs it
-        return EtcdCoordinator(access.for_sidecar(spec.job_ranks), spec.job, spec.attempt_id, is_early=is_early)
+        access = access.for_sidecar(spec.job_ranks, spec.lease_s)
+        return EtcdCoordinator(access, spec.job, spec.attempt_id, is_early=is_early)
 
     def _on_end(self, ending: Ending, failover: Failover) -> None:
         """Receive the end of the job; called in the sidecar's thread."""

@@ -25,6 +25,7 @@ from taskgraph.backends.network import fast_devices, forced_transport, lost_to_u
 from taskgraph.backends.processes import Process, alive
 from taskgraph.backends.record_place import RecordPlace
 from taskgraph.backends.transport import Handlers, Transport
+from taskgraph.config import Config
 from taskgraph.ids import Host
 from taskgraph.program.codec import Codec
 from taskgraph.protocol.attempts import failures_before
@@ -205,7 +206,7 @@ def _run(
     if config.record is not None:  # a mistake in it shall not show only at the end
         together(communicator, partial(RecordPlace.at, config.record, config.name))
     access = find_etcd(communicator, config, site, directory)
-    coordinator = together(communicator, lambda: _join(config.name, site, access))
+    coordinator = together(communicator, lambda: _join(config, site, access))
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
     with nullcontext() if heartbeat is None else closing(heartbeat):
         resume_point = find_resume_point(communicator, config, site, lay_out(config, site), inherited, heartbeat)
@@ -238,11 +239,11 @@ def _run(
             return _work(worker, control, background, site, directory, communicator, definition)
 
 
-def _join(job: str, site: Site, access: EtcdAccess) -> EtcdCoordinator:
+def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
     if site.rank == ROOT:
-        with closing(EtcdCoordinator(access, job)) as patient:
+        with closing(EtcdCoordinator(access, config.name)) as patient:
             patient.claim(site.attempt_id)
-    return EtcdCoordinator(access.for_sidecar(len(site.hosts)), job, site.attempt_id)
+    return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
 
 
 def _checkpointing(
