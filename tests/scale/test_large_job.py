@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.backends.etcd_server import find_etcd
 from taskgraph.protocol.ending import STOPPED_EARLY
 from tests.cluster.lab import ROOT, Lab, cluster
 from tests.scale import ring
@@ -23,8 +24,12 @@ from tests.scale import ring
 RANKS, PER_HOST = map(int, os.environ.get("SCALE", "128x4").split("x"))
 LIMIT_S = 60.0 + 3 * RANKS
 """For each phase. All ranks may share two cores."""
-OPTIONS = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_LEASE_S": str(max(5, RANKS // 6)), "TASKGRAPH_PROGRESS": "off"}
-NAPS = {"mpi_yield_when_idle": 1, "threads_pthreads_yield_strategy": "nanosleep", "threads_pthreads_nanosleep_time": 20_000_000}
+OPTIONS = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_LEASE_S": str(min(max(5, RANKS // 2), 30)), "TASKGRAPH_PROGRESS": "off"}
+NAPS = {
+    "mpi_yield_when_idle": 1,
+    "threads_pthreads_yield_strategy": "nanosleep",
+    "threads_pthreads_nanosleep_time": 20_000_000,
+}
 """A rank that waits in MPI sleeps 20 ms between polls. If all of them spun on two cores, etcd would get no turn."""
 
 pytestmark = [
@@ -72,6 +77,14 @@ class Run:
         print(f"{self._since - since:6.0f} s  {what}", flush=True)
 
 
+def with_urgent_etcd(lab: Lab) -> str:
+    """Return a PATH whose etcd goes before the ranks. On a real host it would not share a core with 64 of them."""
+    program = lab.directory / "etcd"
+    program.write_text(f'#!/bin/sh\nexec chrt --rr 1 {find_etcd()} "$@"\n')
+    program.chmod(0o700)
+    return os.pathsep.join([str(lab.directory), str(Path(sys.executable).parent), os.environ["PATH"]])
+
+
 @contextmanager
 def launched(lab: Lab, ssh: str, hosts: list[str], ranks: int, kind: str) -> Iterator[Run]:
     hostfile, log = lab.directory / "hostfile", lab.directory / "job.log"
@@ -79,6 +92,7 @@ def launched(lab: Lab, ssh: str, hosts: list[str], ranks: int, kind: str) -> Ite
     options = ["-n", ranks, "--hostfile", hostfile, "--prtemca", "plm_ssh_agent", ssh]
     options += [word for setting in NAPS.items() for word in ("--mca", *setting)]
     env = {"PYTHONPATH": str(ROOT), "TASKGRAPH_CHECKPOINT": str(lab.directory / "store"), **OPTIONS}
+    env["PATH"] = with_urgent_etcd(lab)
     words = lab.command(hosts[0], [sys.executable, "-m", "taskgraph", "run", *options, ring.__file__, kind, RANKS], env)
     with open(log, "w") as out, subprocess.Popen(words, stdout=out, stderr=out, stdin=subprocess.DEVNULL) as process:
         try:
