@@ -77,6 +77,9 @@ for step in tg.steps(28):
     time.sleep(0.25 + MPI.COMM_WORLD.size / 256)
 """
 
+# Ranks that spun while they wait would leave no core to the threads that write.
+_NAPS = {"threads_pthreads_yield_strategy": "nanosleep", "threads_pthreads_nanosleep_time": "20000000"}
+
 
 def store(ranks=128, per_host=4):
     """Count the operations on the store for one checkpoint of a real job."""
@@ -88,6 +91,7 @@ def store(ranks=128, per_host=4):
         options = {"CHECKPOINT": directory / "store", "CHECKPOINT_EVERY": 4, "RANKS_PER_HOST": per_host, "LEASE_S": 30}
         environ = os.environ | {f"TASKGRAPH_{option}": str(value) for option, value in options.items()}
         environ["PYTHONPATH"] = os.pathsep.join([f"{name}/site-packages", os.environ.get("PYTHONPATH", name)])
+        environ |= {f"OMPI_MCA_{name}": value for name, value in _NAPS.items()}
         command = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), "program.py"]
         done = subprocess.run(command, env=environ, cwd=name, capture_output=True, text=True, timeout=900)
         if done.returncode:
@@ -127,22 +131,28 @@ def _moves(ranks, per_host, has_spare):
     now = hosts_of(place(slots, ranks, before=before, spares=["spare"], strength=ranks, needs_all=True).ranks_of)
     held = {host: some for host, some in _held(hosts_of(before)).items() if host in slots}
     layout = assign(ranks, now, 1, "steps")
-    _, senders = handovers(first_decision_after_relaunch(1, dict(enumerate(now)), layout, held, had_begun=True))
+    decision, senders = handovers(first_decision_after_relaunch(1, dict(enumerate(now)), layout, held, had_begun=True))
     return {
         "states": len(senders),
         "most_of_a_host": max(Counter(now[rank] for rank in senders.values()).values()),
         "most_of_a_rank": max(Counter(senders.values()).values()),
+        "new_backups": sum(
+            now[ranks[1]] not in hosts for ranks, hosts in zip(layout.replicas, decision.holders, strict=True)
+        ),
     }
 
 
 def handover(shapes=((1024, 128), (4096, 128), (16000, 128), (16000, 8))):
     """Count the states that move when a job with `tg.steps` is launched again without the host in its middle."""
-    print(f"{'a lost host':<32}states that move   most that a host sends   that a rank sends")
+    print(f"{'a lost host':<32}states that move   most that a host sends   that a rank sends   new backups")
     figures = {}
     for (ranks, per_host), has_spare in itertools.product(shapes, (True, False)):
         name = f"{ranks} x {per_host}, {'a' if has_spare else 'no'} spare"
         figures[name] = found = _moves(ranks, per_host, has_spare)
-        print(f"    {name:<28}{found['states']:>16}{found['most_of_a_host']:>25}{found['most_of_a_rank']:>20}")
+        print(
+            f"    {name:<28}"
+            + "".join(f"{count:>{width}}" for count, width in zip(found.values(), (16, 25, 20, 14), strict=True))
+        )
     return figures
 
 
