@@ -2,7 +2,7 @@
 
 python benchmarks/scale.py [sidecars] [lost-host] [quiet] [RANKSxRANKS_PER_HOST ...]
 
-sidecars   What the start, a checkpoint and a lost host cost a real etcd with TLS, at two sizes (1024x128, 4096x128).
+sidecars   What the start, a checkpoint and a lost host cost a real etcd with TLS, at two sizes (256x32, 1024x32).
            The sidecars of all ranks and keepers are real, and threads of one process. Their snapshots are made up.
 lost-host  The CPU time of one rank for a lost host, at 16000x128, on a made-up layout.
 quiet      The CPU time and the wake-ups of all other threads of a rank in a real job, and the modules that it loads.
@@ -13,6 +13,7 @@ import contextlib
 import functools
 import http.client
 import json
+import logging
 import os
 import resource
 import subprocess
@@ -207,6 +208,7 @@ def crowd(ranks, per_host):
             figures = {phase.__name__: job.cost(phase) for phase in (job.start, job.checkpoint, job.lost_host)}
             figures |= {name: job.counters()[name] for name in ("etcd_memory", "etcd_descriptors")}
         finally:
+            logging.disable()  # each sidecar would tell that etcd is gone
             server.stop()
     print(json.dumps(figures), flush=True)
     os._exit(0)
@@ -214,7 +216,7 @@ def crowd(ranks, per_host):
 
 def sidecars(shapes=()):
     figures = {}
-    for shape in shapes or ("1024x128", "4096x128"):
+    for shape in shapes or ("256x32", "1024x32"):
         command = [sys.executable, __file__, "--crowd", *shape.split("x")]
         done = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT_S)
         if done.returncode:
