@@ -77,9 +77,6 @@ for step in tg.steps(28):
     time.sleep(0.25 + MPI.COMM_WORLD.size / 256)
 """
 
-# Ranks that spun while they wait would leave no core to the threads that write.
-_NAPS = {"threads_pthreads_yield_strategy": "nanosleep", "threads_pthreads_nanosleep_time": "20000000"}
-
 
 def store(ranks=128, per_host=4):
     """Count the operations on the store for one checkpoint of a real job."""
@@ -91,7 +88,6 @@ def store(ranks=128, per_host=4):
         options = {"CHECKPOINT": directory / "store", "CHECKPOINT_EVERY": 4, "RANKS_PER_HOST": per_host, "LEASE_S": 30}
         environ = os.environ | {f"TASKGRAPH_{option}": str(value) for option, value in options.items()}
         environ["PYTHONPATH"] = os.pathsep.join([f"{name}/site-packages", os.environ.get("PYTHONPATH", name)])
-        environ |= {f"OMPI_MCA_{name}": value for name, value in _NAPS.items()}
         command = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), "program.py"]
         done = subprocess.run(command, env=environ, cwd=name, capture_output=True, text=True, timeout=900)
         if done.returncode:
