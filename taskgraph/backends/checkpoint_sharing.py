@@ -35,7 +35,7 @@ from taskgraph.protocol.checkpoints import Name
 GROUP = 64
 """So many consecutive tasks share their pieces."""
 PATIENCE_S = 5.0
-_IN_MEMORY, _IN_STORE = (0.005, 1.2), (0.04, 2.0)
+_IN_MEMORY, _LEADING, _FOLLOWING = (0.005, 1.2), (0.03, 1.5), (0.3, 2.0)
 """The first pause of a process that waits for a note, in seconds, and the factor by which each further one grows."""
 
 Note: TypeAlias = dict[TaskId, bytes]
@@ -136,9 +136,12 @@ class _Exchange:
         """Return the note of a group. This host puts it together if all before it have only small tasks."""
         heard: Note = {}
         leads = False
+        if group.start not in of_host:  # a look that comes too early costs the store two operations for each host
+            time.sleep(_FOLLOWING[0])
         for task in (task for task in group if task not in heard):
             leads = leads or task in of_host
-            note = of_host if task in of_host else self._wait(partial(self._in_store, group, task, leads), *_IN_STORE)
+            pauses = _LEADING if leads else _FOLLOWING
+            note = of_host if task in of_host else self._wait(partial(self._in_store, group, task, leads), *pauses)
             if not note:
                 return {}
             heard |= note
