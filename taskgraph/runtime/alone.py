@@ -86,7 +86,9 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
     config = definition.config
     resume_point = find_resume_point_alone(config, layout, heartbeat)
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
-        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(lambda own: [own])
+        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(
+            lambda own, function: function([own])
+        )
         observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None and definition.with_checkpoints is not None:

@@ -12,7 +12,7 @@ import secrets
 import stat
 import sys
 import types
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import xxhash
@@ -27,6 +27,7 @@ from taskgraph.loop.state.audit import files_overwritten, files_read
 from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.state.replicas import Conclude
 
 MOST_HASHED = 64 << 20
 """Of a larger file, size and time stand for the content."""
@@ -124,7 +125,7 @@ class Provenance:
         """Return how this run differs from the one that saved a state of a task, given when it did so."""
         return self._edit if self._times.get(task) == time else Edit()
 
-    def compare(self, own: Mapping[TaskId, Summary], allgather: Callable[[Any], list[Any]]) -> None:
+    def compare(self, own: Mapping[TaskId, Summary], conclude: Conclude) -> None:
         """Compare this run with the checkpoint that it resumes from. All processes call this before any task runs.
 
         Parameters
@@ -138,10 +139,14 @@ class Provenance:
             The job had finished, and cannot go on.
         """
         mine = [self._find(task, summary) for task, summary in own.items()]
-        found = sorted((one for some in allgather(mine) for one in some), key=lambda one: one.task)
-        if found:
-            self._times = {one.task: one.summary.origin.get("time", -1) for one in found}
-            self._edit = _edit_of(found, self._config)
+        self._edit, of_others = conclude(mine, self._conclusion)
+        self._times = of_others | _times_of(mine)
+
+    def _conclusion(self, of_ranks: Sequence[Sequence[_Finding]]) -> tuple[Edit, dict[TaskId, int]]:
+        """Return the edit, and when those tasks were saved that may come to any rank later."""
+        found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
+        edit = _edit_of(found, self._config) if found else self._edit
+        return edit, {} if self._config.placement == "steps" else _times_of(found)
 
     def _find(self, task: TaskId, summary: Summary) -> _Finding:
         origin = summary.origin
@@ -188,6 +193,10 @@ class Provenance:
             with own_work():
                 self._digests[path] = _digest_of_file(path)
         return self._digests[path]
+
+
+def _times_of(found: Iterable[_Finding]) -> dict[TaskId, int]:
+    return {one.task: one.summary.origin.get("time", -1) for one in found}
 
 
 def _edit_of(found: Sequence[_Finding], config: Config) -> Edit:

@@ -60,7 +60,7 @@ from taskgraph.runtime.start.handover import hand_over
 from taskgraph.runtime.start.late import naming_late_ranks
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
-from taskgraph.runtime.start.site import ROOT, Site, StartFailed, lost_ranks, meet, together
+from taskgraph.runtime.start.site import ROOT, Site, StartFailed, conclude, lost_ranks, meet, together
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.task_files import TaskFiles
@@ -213,7 +213,7 @@ def _run(
         if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
             own = resume_point.decision.layout.primaries_of(site.rank)
             compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
-            together(communicator, partial(compare, communicator.allgather))
+            together(communicator, partial(compare, partial(conclude, communicator)))
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)

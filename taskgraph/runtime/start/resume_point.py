@@ -30,8 +30,8 @@ from taskgraph.runtime.checkpoints.candidates import (
 from taskgraph.runtime.checkpoints.catalog import ResumePoint
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.runtime.checkpoints.values import read_summary
-from taskgraph.runtime.start.site import HERE, ROOT, Site, together
-from taskgraph.runtime.state.replicas import Allgather, JobDefinition
+from taskgraph.runtime.start.site import HERE, ROOT, Site, from_all, together
+from taskgraph.runtime.state.replicas import Conclude, JobDefinition
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -115,7 +115,7 @@ def find_resume_point(
             warn_if_not_shared(communicator, site, store)
     choices = together(communicator, lambda: _choices(config, site, store))
     attempt = 0 if site.attempt is None else site.attempt.number
-    begun = communicator.allgather(site.attempt is not None and site.attempt.has_begun_before())
+    begun = from_all(communicator, site.attempt is not None and site.attempt.has_begun_before())
     host_of = dict(enumerate(site.hosts))
 
     def decide(checkpoint: Name | None) -> Decision:
@@ -127,7 +127,7 @@ def find_resume_point(
         decision = together(communicator, partial(decide, manifest.name))
         if decision.checkpoint is not None and store is not None:
             verify = partial(verified, store, manifest, layout.primaries_of(site.rank), site.rank == ROOT)
-            answers = communicator.allgather(together(communicator, verify))
+            answers = from_all(communicator, together(communicator, verify))
             problem = next((answer for answer in answers if isinstance(answer, str)), None)
             if problem is not None:
                 useless[manifest.name] = problem
@@ -172,7 +172,7 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
 
 def compare_with_checkpoint(
     definition: JobDefinition, store: CheckpointStore, name: Name, tasks: Iterable[TaskId]
-) -> Callable[[Allgather], None]:
+) -> Callable[[Conclude], None]:
     """Read the summaries of some tasks, and return the function that lets the job compare itself with them.
 
     Raises
@@ -183,7 +183,7 @@ def compare_with_checkpoint(
     resumes = definition.resumes
     manifest = None if resumes is None else ask(store, partial(store.manifest, name))
     if resumes is None or manifest is None:
-        return lambda allgather: None
+        return lambda conclude: None
     summaries = {task: read_summary(store, manifest, task) for task in tasks}
     return partial(resumes, {task: one for task, one in summaries.items() if one is not None})
 
@@ -206,7 +206,7 @@ def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointSto
             return None
 
     looks = site.rank == site.local[0]
-    seen = communicator.allgather(sees() if looks else None)
+    seen = from_all(communicator, sees() if looks else None)
     blind = [host for host, saw in zip(site.hosts, seen, strict=True) if saw is False]
     if site.rank == ROOT and blind:
         log.warning(

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from taskgraph.backends.launcher import detect, survives
 from taskgraph.config import Config
@@ -171,6 +171,19 @@ def from_all(communicator: Intracomm, value: T) -> list[T]:
     values = communicator.gather(value, root=ROOT)
     counted = [(len(ranks), one) for ranks, one in runs(values or ())]
     return list(spread(communicator.bcast(counted, root=ROOT)))
+
+
+def conclude(communicator: Intracomm, value: Any, function: Callable[[list[Any]], T]) -> T:
+    """Return what a function makes of the values of all ranks. Only the root gets these; its error is raised on all."""
+    values = communicator.gather(value, root=ROOT)
+    answer: T | Exception | None = None
+    try:
+        answer = None if values is None else function(values)
+    except Exception as error:
+        answer = error
+    if isinstance(answer := communicator.bcast(answer, root=ROOT), Exception):
+        raise answer
+    return cast("T", answer)
 
 
 def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | None, job: int) -> Site:

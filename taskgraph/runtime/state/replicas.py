@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 _Answer = TypeVar("_Answer")
 
-Allgather = Callable[[Any], list[Any]]
-"""Returns the values that all ranks give to it."""
+Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
+"""Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
 
 Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
@@ -64,7 +64,7 @@ class JobDefinition:
         compare.
     resumes
         Called on each rank of a loop program that resumes from a checkpoint, before the first epoch. It gets the
-        summaries of the tasks of this rank, and a function that gathers a value from all ranks.
+        summaries of the tasks of this rank, and a `Conclude`.
     locate
         Says where the job is at a boundary, for messages.
     joined
@@ -83,7 +83,7 @@ class JobDefinition:
     linkages: Mapping[str, Linkage]
     returns_result: bool = False
     compare: Callable[[Intracomm], None] | None = None
-    resumes: Callable[[Mapping[TaskId, Summary], Allgather], None] | None = None
+    resumes: Callable[[Mapping[TaskId, Summary], Conclude], None] | None = None
     locate: Locate = epoch_at
     joined: Callable[[Intracomm, Sequence[Rank], Any], None] | None = None
     with_checkpoints: Callable[[Any], None] | None = None
