@@ -1,11 +1,14 @@
 """What grows with the ranks of a job, in events, bytes, files and CPU seconds. A busy machine changes these little.
 
-python benchmarks/scale.py [sidecars] [lost-host] [quiet] [RANKSxRANKS_PER_HOST ...]
+python benchmarks/scale.py [sidecars] [lost-host] [quiet] [store] [handover] [tasks] [RANKSxRANKS_PER_HOST ...]
 
 sidecars   What the start, a checkpoint and a lost host cost a real etcd with TLS, at two sizes (256x32, 1024x32).
            The sidecars of all ranks and keepers are real, and threads of one process. Their snapshots are made up.
 lost-host  The CPU time of one rank for a lost host, at 16000x128, on a made-up layout.
 quiet      The CPU time and the wake-ups of all other threads of a rank in a real job, and the modules that it loads.
+store      The operations on the store for one checkpoint of a real job (64x4). This and the next two are in scale_job.py.
+handover   The states that move after a lost host, on a made-up layout.
+tasks      The recovery of a graph with 4,000 tasks on each rank.
 """
 
 import collections
@@ -340,16 +343,16 @@ def quiet():
     return figures | {"modules": modules}
 
 
-PARTS = {"sidecars": sidecars, "lost-host": lost_host, "quiet": quiet}
-
-
 def main(words):
+    import scale_job
     from launch import report
 
     shapes = [word for word in words if word[0].isdigit()]
-    if unknown := set(words) - {*shapes, *PARTS}:
-        sys.exit(f"there is no part {', '.join(sorted(unknown))}: choose from {', '.join(PARTS)}")
-    parts = PARTS | {"sidecars": functools.partial(sidecars, shapes)}
+    parts = {"sidecars": functools.partial(sidecars, shapes), "lost-host": lost_host, "quiet": quiet} | scale_job.PARTS
+    if shapes:
+        parts["store"] = functools.partial(scale_job.store, *map(int, shapes[-1].split("x")))
+    if unknown := set(words) - {*shapes, *parts}:
+        sys.exit(f"there is no part {', '.join(sorted(unknown))}: choose from {', '.join(parts)}")
     report({name: parts[name]() for name in [word for word in words if word in parts] or parts})
 
 

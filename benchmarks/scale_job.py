@@ -1,6 +1,6 @@
 """Measure what the data of a large job cost: a checkpoint, the states that move after a lost host, and many tasks.
 
-    python benchmarks/scale_job.py [store] [handover] [tasks]
+These are parts of ``benchmarks/scale.py``.
 
 ``store`` runs a real job with `tg.steps` whose ranks have a part of their state in common. It counts each call that
 names a file of the store, from one manifest to the next: to open, rename, remove, make or list it, or to ask for its
@@ -8,7 +8,6 @@ size. The heartbeat of the run is left out. ``handover`` applies the real decisi
 one of two ranks with 4,000 tasks each.
 """
 
-import argparse
 import itertools
 import json
 import os
@@ -20,7 +19,6 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import recovery
-from launch import report
 
 from taskgraph.protocol.inventory import CommitPoint, SnapshotRange
 from taskgraph.protocol.placement import assign
@@ -78,7 +76,7 @@ for step in tg.steps(28):
 """
 
 
-def store(ranks=128, per_host=4):
+def store(ranks=64, per_host=4):
     """Count the operations on the store for one checkpoint of a real job."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -168,18 +166,3 @@ def tasks(per_rank=4000, kills=5):
 
 
 PARTS = {"store": store, "handover": handover, "tasks": tasks}
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)} (all)")
-    parser.add_argument("--job", default="128x4", help="ranks, and ranks on each host, for 'store' (%(default)s)")
-    options = parser.parse_args()
-    if unknown := set(options.parts) - PARTS.keys():
-        parser.error(f"there is no part {', '.join(sorted(unknown))}")
-    arguments = {"store": tuple(map(int, options.job.split("x")))}
-    report({name: PARTS[name](*arguments.get(name, ())) for name in options.parts or PARTS})
-
-
-if __name__ == "__main__":
-    main()
