@@ -6,7 +6,7 @@ sidecars   What the start, a checkpoint and a lost host cost a real etcd with TL
            The sidecars of all ranks and keepers are real, and threads of one process. Their snapshots are made up.
 lost-host  The CPU time of one rank for a lost host, at 16000x128, on a made-up layout.
 quiet      The CPU time and the wake-ups of all other threads of a rank in a real job, and the modules that it loads.
-store      The operations on the store for one checkpoint of a real job (64x4). This and the next two are in scale_job.py.
+store      The operations on the store for one checkpoint of a real job (64x4). See scale_job.py from here on.
 handover   The states that move after a lost host, on a made-up layout.
 tasks      The recovery of a graph with 4,000 tasks on each rank.
 """
