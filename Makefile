@@ -11,7 +11,8 @@
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
 #     trainers-test    tg.protect with transformers, Lightning and Keras
 #     science-test     OpenMM, ASE, emcee, Devito, FiPy and REBOUND
-#     conda-test       on MPICH with PETSc, mpi4py-fft, parallel h5py, Dedalus and DOLFINx from conda-forge; needs micromamba
+#     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
+#     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
 #     lammps-test      LAMMPS from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
@@ -94,7 +95,7 @@ torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
 
 # A further part is a target that installs its packages and runs its tests, and a name in this list.
-LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test lammps-test
+LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test solvers-test lammps-test
 .PHONY: $(LIBRARY_TESTS)
 
 libraries-test: $(LIBRARY_TESTS)
@@ -120,8 +121,12 @@ science-test: build
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
 
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/loop/steps tests/libraries' \
-	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*' dedalus=3.0 fenics-dolfinx=0.10
+	buildsystem/test-with-conda.sh $(VENV)/conda tests/loop/steps python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
+
+# Dedalus and mpi4py-fft need different builds of FFTW.
+solvers-test: build
+	buildsystem/test-with-conda.sh $(VENV)/solvers tests/libraries \
+	    python=3.12 mpich 'h5py=*=mpi_mpich*' dedalus=3.0 fenics-dolfinx=0.10
 
 lammps-test: build
 	buildsystem/test-with-conda.sh $(VENV)/lammps tests/libraries python=3.11 openmpi 'lammps=2025.07.*=cpu*openmpi*'

@@ -8,7 +8,6 @@ import importlib
 import logging
 from typing import TYPE_CHECKING
 
-from taskgraph.console.log import name_warnings as _name_warnings
 from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, UsageError
 from taskgraph.job import Job, TaskBuilder
 from taskgraph.loop import adapters as _adapters  # noqa: F401  # it offers them
@@ -78,7 +77,6 @@ if not TYPE_CHECKING:  # a type checker would accept every name
         return sorted({*globals(), *__all__})
 
 
-_name_warnings()
 for _part in ("taskgraph.backends", "taskgraph.runtime"):
     # A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.
     logging.getLogger(_part).setLevel(logging.WARNING)

@@ -12,6 +12,7 @@ from taskgraph.backends.launcher import Launched, detect, warn_of_lone_tasks
 from taskgraph.backends.mpi_finalize import finalize_postponed
 from taskgraph.config import Config, Placement, Resuming
 from taskgraph.console import Reporter
+from taskgraph.console.log import name_warnings
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.program.inputs import describe
@@ -92,6 +93,7 @@ class Job:
         etcd: str | Sequence[str] | None = None,
         **options: Any,
     ) -> None:
+        name_warnings()
         unknown = sorted(options.keys() - Config.__slots__)
         if unknown:
             raise UsageError(f"{unknown[0]}={options[unknown[0]]!r}: Job has no option of that name")

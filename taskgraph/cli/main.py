@@ -14,12 +14,14 @@ from taskgraph.cli.kubernetes import kubernetes
 from taskgraph.cli.report import report
 from taskgraph.cli.run import run
 from taskgraph.cli.watch import status, top
+from taskgraph.console.log import name_warnings
 
 
 @click.group()
 @click.version_option(package_name="taskgraph-mpi", prog_name="taskgraph", message="%(prog)s %(version)s")
 def main() -> None:
     """Run, test and inspect taskgraph jobs."""
+    name_warnings()
 
 
 main.add_command(chaos)

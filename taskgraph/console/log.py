@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from contextlib import suppress
+from functools import cache
 
 
 class _LastResort(logging.Handler):
@@ -21,6 +22,7 @@ class _LastResort(logging.Handler):
             sys.stderr.flush()
 
 
+@cache
 def name_warnings() -> None:
-    """Let each warning begin with ``taskgraph:``."""
+    """Let each warning begin with ``taskgraph:``. Jobs and commands call this, since an import configures nothing."""
     logging.getLogger("taskgraph").addHandler(_LastResort(logging.WARNING))

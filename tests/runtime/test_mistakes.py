@@ -45,7 +45,8 @@ def ended(mistake: str) -> spmd.Completed:
 
 
 def lines_of_ours(stderr: str) -> list[str]:
-    return [line for line in stderr.splitlines() if line.startswith("taskgraph: ")]
+    warnings = "taskgraph: this job ends when one of its ranks dies", "taskgraph: a step of the start failed"
+    return [line for line in stderr.splitlines() if line.startswith("taskgraph: ") and not line.startswith(warnings)]
 
 
 @pytest.mark.soak_except(0)

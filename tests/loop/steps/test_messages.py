@@ -10,7 +10,9 @@ import pytest
 
 from tests.scripts import LIMIT_S, run, start, write
 
-WARNS = "import logging, taskgraph; {}; logging.getLogger('taskgraph.loop').warning('a %s', 'text')"
+WARNS = (
+    "import logging, taskgraph; taskgraph.Job('a', 1); {}; logging.getLogger('taskgraph.loop').warning('a %s', 'text')"
+)
 
 
 @pytest.mark.parametrize(
