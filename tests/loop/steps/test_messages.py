@@ -11,8 +11,6 @@ import pytest
 from tests.scripts import LIMIT_S, run, start, write
 
 WARNS = "import logging, taskgraph as tg; tg.Job('a', 1); {}; logging.getLogger('taskgraph.loop').warning('a text')"
-    "import logging, taskgraph; taskgraph.Job('a', 1); {}; logging.getLogger('taskgraph.loop').warning('a %s', 'text')"
-)
 
 
 @pytest.mark.parametrize(
