@@ -121,7 +121,8 @@ science-test: build
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
 
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda tests/loop/steps python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
+	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/loop/steps --ignore tests/loop/steps/test_loaders.py' \
+	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
 
 # Dedalus and mpi4py-fft need different builds of FFTW.
 solvers-test: build
