@@ -203,17 +203,14 @@ def test_no_module_imports_an_adapter():
         return module.partition(".adapters.")[2].partition(".")[0]
 
     def shared(module: str) -> tuple[str, ...]:
-        return ("_replay",) if adapter(module) else ()
+        return ("_replay", "_compressed") if adapter(module) else ()
 
     pairs = [(module, one) for module, others in imports().items() for one in others]
     assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module), *shared(module))]
 
 
-# These are part of how a snapshot is made: they store memory, or replace how the search looks into an object.
-WITHIN_THE_CORE = {
-    *("torch", "torchdata", "cupy", "jax", "keras", "numba", "pandas", "pint", "matplotlib", "mpi4py", "tqdm"),
-    *("gzip", "bz2", "lzma", "__init__"),
-}
+# These store memory, or have a layout in the checkpoints of a release that `taskgraph.register` would change.
+WITHIN_THE_CORE = {"torch", "torchdata", "cupy", "jax", "pandas", "mpi4py", "tqdm", "__init__"}
 
 
 def test_all_other_adapters_use_only_what_is_public():
@@ -222,7 +219,7 @@ def test_all_other_adapters_use_only_what_is_public():
         path.stem
         for path in (PACKAGE / "loop" / "adapters").glob("*.py")
         for module, name in named(path)
-        if module.startswith("taskgraph") and not module.endswith("._replay") and name not in public
+        if module.startswith("taskgraph") and ".loop.adapters._" not in module and name not in public
     }
     assert private == WITHIN_THE_CORE - {"torch"}
 

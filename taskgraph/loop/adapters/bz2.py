@@ -4,6 +4,6 @@ from __future__ import annotations
 
 import bz2
 
-from taskgraph.loop.state.compressed import begin_stream, keep_compressed
+from taskgraph.loop.adapters._compressed import begin_stream, keep_compressed
 
 keep_compressed(bz2.BZ2File, lambda file, path: begin_stream(file, bz2.BZ2Compressor), ("_pos", "_stream_began_at"))

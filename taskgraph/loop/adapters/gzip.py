@@ -5,6 +5,6 @@ from __future__ import annotations
 import gzip
 import zlib
 
-from taskgraph.loop.state.compressed import keep_compressed
+from taskgraph.loop.adapters._compressed import keep_compressed
 
 keep_compressed(gzip.GzipFile, lambda file, path: file.flush(zlib.Z_FULL_FLUSH), ("crc", "size", "offset"))

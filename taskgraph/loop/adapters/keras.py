@@ -9,12 +9,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state import random_state
-from taskgraph.loop.state.for_adapters import (
-    require,
-    wrap,
-    wrapped,
-)
+from taskgraph.loop.state.for_adapters import require, without_drawing, wrap, wrapped
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _keras = sys.modules["keras"]
@@ -57,14 +52,13 @@ def _restore_layer(layer: Any, state: dict[str, Any]) -> None:
             layer.optimizer.build(layer.trainable_variables)
         _restore_optimizer(layer.optimizer, state["optimizer"])
         if state["optimizer"]["built"]:
-            wrap(layer, "_symbolic_build", _without_drawing)
+            wrap(layer, "_symbolic_build", _build_again)
 
 
-def _without_drawing(build: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+def _build_again(build: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
     """Let `fit` build the loss and the metrics again. The first run has drawn the batch for that in its first step."""
-    before = random_state.take()
-    build(*arguments, **keywords)
-    random_state.restore(before)
+    with without_drawing():
+        build(*arguments, **keywords)
 
 
 def _save_optimizer(optimizer: Any) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import lzma
 from typing import Any
 
-from taskgraph.loop.state.compressed import begin_stream, keep_compressed
+from taskgraph.loop.adapters._compressed import begin_stream, keep_compressed
 from taskgraph.loop.state.for_adapters import not_protected
 from taskgraph.loop.state.origin import own_work
 

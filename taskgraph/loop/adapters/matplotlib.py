@@ -9,8 +9,8 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries, within
-from taskgraph.loop.state.for_adapters import declare_package
+from taskgraph.loop.state.adapter import within
+from taskgraph.loop.state.for_adapters import declare, declare_package, register_holding
 from taskgraph.loop.state.origin import imported
 
 
@@ -39,7 +39,7 @@ class _Figures:
 
 
 # A part of a figure notes what was drawn and how often it was read, so it is never the same twice.
-adapt(within("matplotlib"), Adapter(is_whole=True))
+declare(within("matplotlib"), whole=True)
 
-libraries.holdings["figures of pyplot"] = _Figures()
+register_holding("figures of pyplot", _Figures())
 declare_package("matplotlib", has_own_files=True)

@@ -8,8 +8,7 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
-from taskgraph.loop.state.adapter import libraries
-from taskgraph.loop.state.for_adapters import declare_package
+from taskgraph.loop.state.for_adapters import declare_package, register_thread_generators
 from taskgraph.loop.state.origin import imported
 
 _STATE = ctypes.c_ubyte * 2520
@@ -30,6 +29,5 @@ def _memory() -> dict[str, Any]:
     return {f"{name} of numba": _STATE.from_address(pointer) for name, pointer in _pointers().items()}
 
 
-libraries.seed_thread.append(_seed)
-libraries.of_thread.append(_memory)
+register_thread_generators(memory=_memory, seed=_seed)
 declare_package("numba", has_own_files=True)

@@ -5,17 +5,17 @@ Tested with 0.25.
 
 from __future__ import annotations
 
-from taskgraph.loop.state.adapter import Adapter, adapt
-from taskgraph.loop.state.pickling import CannotCopy, is_copied_as_another_class
-from taskgraph.loop.state.walk import TEACH
+from taskgraph.loop.state.for_adapters import declare
+from taskgraph.loop.state.pickling import CannotCopy
 
 
-def _reduce(value: object, is_state: bool) -> None:
-    if is_copied_as_another_class(value):
+def _reduce(value: object) -> None:
+    made = value.__reduce__() if hasattr(type(value), "_REGISTRY") else None
+    if isinstance(made, tuple) and type(made[0](*made[1])) is not type(value):
         raise CannotCopy(
             f"its copies are of another class than this {type(value).__name__}. Make the registry at module level, "
-            f"and give it to pint.set_application_registry. {TEACH}"
+            "and give it to pint.set_application_registry"
         )
 
 
-adapt(lambda cls: str(cls.__module__).partition(".")[0] == "pint", Adapter(reduce=_reduce))
+declare(lambda cls: str(cls.__module__).partition(".")[0] == "pint", reduce=_reduce)

@@ -11,12 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.for_adapters import (
-    declare,
-    require,
-    wrap,
-    wrapped,
-)
+from taskgraph.loop.state.for_adapters import declare, require, wrap, wrapped
 from taskgraph.loop.state.register import Marker, register, scratch
 
 _NEEDED = "_run_epoch", "_finalize_training", "_load_rng_state", "get_resumed_dataloader", "get_batch_samples"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -9,7 +10,8 @@ from functools import partial
 from typing import Any
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Adapter, OpenFile, Tracker, add_rule, libraries
+from taskgraph.loop.state import random_state
+from taskgraph.loop.state.adapter import Adapter, Holding, OpenFile, Tracker, add_rule, libraries
 from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.kinds import AS_IT_IS, HANDLE
 from taskgraph.loop.state.origin import WITH_OWN_FILES
@@ -21,6 +23,7 @@ def declare(
     *,
     handle: bool = False,
     constant: bool = False,
+    whole: bool = False,
     reduce: Callable[[Any], tuple[Any, ...] | None] | None = None,
     refuse: Callable[[Any], str | None] | None = None,
     lacks_position: Callable[[Any], str | None] | None = None,
@@ -38,8 +41,11 @@ def declare(
         makes them again. Only for `taskgraph.steps`.
     constant
         The objects that the code before the loop has made stay as they are.
+    whole
+        The objects are pickled with all that they refer to, and not compared: no two pickles of them are the same.
     reduce
         ``reduce(obj)`` takes the place of a ``__reduce__`` that loses something. None: the object's own one serves.
+        It raises `CannotCopy`, with what to write instead, if no copy would be right.
     refuse
         ``refuse(obj)`` returns what the object is and what to write instead, or None if it can be kept.
     lacks_position
@@ -55,7 +61,10 @@ def declare(
     if handle and constant:
         raise UsageError(f"declare({classes!r:.60}): give handle=True or constant=True, not both")
     adapter = (HANDLE if handle else Adapter(AS_IT_IS if constant else None))._replace(
-        reduce=None if reduce is None else lambda obj, _: reduce(obj), refuse=refuse, lacks_position=lacks_position
+        reduce=None if reduce is None else lambda obj, _: reduce(obj),
+        refuse=refuse,
+        lacks_position=lacks_position,
+        is_whole=whole,
     )
     add_rule(classes, adapter, steps_only=handle)
 
@@ -98,6 +107,37 @@ def register_files(find: Callable[[], Iterable[OpenFile]]) -> None:
 def register_tracker(name: str, tracker: Tracker) -> None:
     """Let a job with `taskgraph.steps` go on in the same run of a tracker of experiments. Checkpoints have `name`."""
     libraries.trackers[name] = tracker
+
+
+def register_holding(name: str, holding: Holding) -> None:
+    """Let the objects that a library holds for the program count as its variables. Checkpoints have `name`."""
+    libraries.holdings[name] = holding
+
+
+def register_thread_generators(
+    *, memory: Callable[[], dict[str, ctypes.Array[Any]]], seed: Callable[[bytes], None]
+) -> None:
+    """Save the generators of random numbers that a compiled library has for each thread.
+
+    Parameters
+    ----------
+    memory
+        Returns the memory of those of the calling thread, by names that checkpoints contain.
+    seed
+        Seeds them from 64 bytes. `taskgraph.run` calls it in the thread of each task.
+    """
+    libraries.of_thread.append(memory)
+    libraries.seed_thread.append(seed)
+
+
+@contextmanager
+def without_drawing() -> Iterator[None]:
+    """Leave the global generators of random numbers as they were, whatever is drawn within this context."""
+    before = random_state.take()
+    try:
+        yield
+    finally:
+        random_state.restore(before)
 
 
 def not_protected(subject: str, why: str, remedy: str) -> None:

@@ -126,7 +126,7 @@ _own_work: set[int] = set()
 
 @contextmanager
 def own_work() -> Iterator[None]:
-    """Let `frame_of_program` return None in this thread, although the program has called it."""
+    """Let what this thread does within the context, such as reading a file, not count as work of the program."""
     thread = threading.get_ident()
     is_first = thread not in _own_work
     _own_work.add(thread)

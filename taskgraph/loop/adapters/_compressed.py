@@ -9,7 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from taskgraph.loop.state.adapter import OpenFile, instances_of, libraries, mark_as_scratch
+from taskgraph.loop.state.adapter import OpenFile, instances_of
+from taskgraph.loop.state.for_adapters import register_files
+from taskgraph.loop.state.register import scratch
 
 
 def keep_compressed(cls: type, finish: Callable[[Any, str], object], counters: tuple[str, ...]) -> None:
@@ -37,11 +39,10 @@ def keep_compressed(cls: type, finish: Callable[[Any, str], object], counters: t
         for file in instances_of(cls):
             with suppress(AttributeError, OSError, ValueError):  # it is closed, or in memory
                 if file.writable() and os.path.isfile(path := os.readlink(f"/proc/self/fd/{file.fileno()}")):
-                    mark_as_scratch(file)
-                    held = weakref.ref(file)
+                    held = weakref.ref(scratch(file))
                     yield OpenFile(path, partial(flush, held, path), reopen=partial(go_on, held))
 
-    libraries.open_files.append(open_files)
+    register_files(open_files)
 
 
 def begin_stream(file: Any, compressor: Callable[[], object]) -> None:
