@@ -316,6 +316,11 @@ class Config:
                 raise UsageError(f"{option}={path!r} cannot be read")
 
     @property
+    def uses_steps(self) -> bool:
+        """Whether this is the job of `taskgraph.steps` or `taskgraph.protect`."""
+        return self.placement == "steps"
+
+    @property
     def check_plan(self) -> CheckPlan | None:
         """What ``taskgraph check`` wants of this run, or None."""
         return None if self.check is None else CheckPlan.decode(self.check)

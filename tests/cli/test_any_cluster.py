@@ -46,6 +46,17 @@ def test_ulfm_on_a_network_that_it_cannot_use_is_refused():
 
 
 @pytest.mark.soak
+def test_under_mpirun_that_is_said_although_the_rank_that_says_it_is_late(tmp_path):
+    (program := tmp_path / "late.py").write_text(
+        "import os, time, taskgraph as tg\n"
+        "time.sleep(3 * (os.environ['OMPI_COMM_WORLD_RANK'] == '0'))\n"
+        "raise SystemExit(tg.run(print))\n"
+    )
+    done = spmd.run(program, ranks=2, ulfm=True, flags=["--mca", "pml", "ucx"])
+    assert done.status and "--with-ft ulfm does not work with pml ucx" in done.stderr, done
+
+
+@pytest.mark.soak
 def test_a_job_whose_files_are_removed_at_a_logout_says_so_and_goes_on_from_its_checkpoint(tmp_path):
     (files := tmp_path / "files").mkdir()
     env = {"TASKGRAPH_DIRECTORY": str(files), "TASKGRAPH_CHECKPOINT": str(tmp_path), "TASKGRAPH_CHECKPOINT_EVERY": "5"}

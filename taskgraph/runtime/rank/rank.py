@@ -96,19 +96,19 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             attempt.ended(refusal)
         if os.environ.get("OMPI_COMM_WORLD_RANK") == "0":
             observer.failed(refusal)
+        else:
+            _wait_for_launcher()
         return exit_without_mpi(refusal.status)
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
-        with naming_late_ranks() if definition.config.placement == "steps" else nullcontext():
+        with naming_late_ranks() if definition.config.uses_steps else nullcontext():
             communicator = open_communicator(is_first=job == 0)
         note_job()
         waiting.append(communicator)
         try:
             site = meet(communicator, definition.config, attempt, job)
             if site.rank == ROOT:
-                warn_of_mortality(
-                    communicator.size, os.environ, sys.orig_argv, uses_steps=definition.config.placement == "steps"
-                )
+                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, uses_steps=definition.config.uses_steps)
                 _warn_of_slow_network(site)
             if (compare := definition.compare) is not None:
                 together(communicator, partial(compare, communicator))
@@ -324,7 +324,7 @@ def _work(
     definition: JobDefinition,
 ) -> int:
     """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
-    uses_steps = definition.config.placement == "steps"  # its program has ended with the job
+    uses_steps = definition.config.uses_steps  # its program has ended with the job
     returns_result = definition.returns_result and not uses_steps
     try:
         ending = Ending(status=worker.run())

@@ -28,8 +28,10 @@ def is_first_to_print(error: BaseException) -> bool:
 def _print(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
     if not isinstance(error, UsageError):
         sys.__excepthook__(kind, error, frames)
-    elif is_first_to_print(error):
-        sys.stderr.write(users_traceback(error) or f"taskgraph: {error}\n")  # in one piece, among those of others
+        return
+    text = users_traceback(error) or f"taskgraph: {error}\n"  # first: the launcher may kill all once the others exit
+    if is_first_to_print(error):
+        sys.stderr.write(text)  # in one piece, among those of others
 
 
 @cache
