@@ -122,7 +122,7 @@ class Job:
             etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
             **options,
         )
-        if self.config.placement == "steps":
+        if self.config.uses_steps:
             raise UsageError("placement='steps' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None

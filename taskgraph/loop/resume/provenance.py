@@ -146,7 +146,7 @@ class Provenance:
         """Return the edit, and when those tasks were saved that may come to any rank later."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = _edit_of(found, self._config) if found else self._edit
-        return edit, {} if self._config.placement == "steps" else _times_of(found)
+        return edit, {} if self._config.uses_steps else _times_of(found)
 
     def _find(self, task: TaskId, summary: Summary) -> _Finding:
         origin = summary.origin

@@ -279,7 +279,7 @@ class CheckpointRounds:
         if ending is not None:
             self.ask_end(ending)
             self.schedule.due = math.inf
-        elif waiting is None and (news := stop.news(newest, now, uses_steps=self._config.placement == "steps")):
+        elif waiting is None and (news := stop.news(newest, now, uses_steps=self._config.uses_steps)):
             log.warning("%s", news)
         return POLL_S
 

@@ -181,7 +181,7 @@ class SingleProcessCheckpoints(NoSnapshots):
             return None
         else:
             ending = self._stopped(stop, self._catalog.newest) if self._clock() >= stop.deadline else None
-        uses_steps = self._config.placement == "steps"
+        uses_steps = self._config.uses_steps
         if ending is None and (news := stop.news(self._catalog.newest, self._clock(), uses_steps=uses_steps)):
             log.warning("%s", news)
         return ending
