@@ -108,6 +108,7 @@ def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
     return done
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_a_graph_agrees_with_scikit_learn_and_has_the_same_bits_after_the_loss_of_a_host(mpirun, name):
     script = EXAMPLES / f"{name}.py"

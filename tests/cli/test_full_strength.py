@@ -88,6 +88,7 @@ def test_a_job_that_ends_while_new_ranks_wait_for_each_other_removes_their_notes
     assert not any(Path("/dev/shm").glob(note))
 
 
+@pytest.mark.soak
 def test_a_graph_spreads_out_when_its_hostfile_gets_more_slots_and_snapshots_reach_new_hosts(tmp_path):
     hostfile = tmp_path / "hosts"
     hostfile.write_text("localhost slots=1\n")

@@ -31,6 +31,7 @@ def resumed(stderr: str) -> list[int]:
     return [int(epoch) for epoch in re.findall(r"relaunch \d+ goes on at epoch (\d+)", stderr)]
 
 
+@pytest.mark.soak
 def test_a_job_whose_launcher_is_killed_goes_on_from_shared_memory_to_the_same_result():
     with supervised([TASKS, EPOCHS, 100]) as job:  # on a busy machine a kill may come many epochs late
         job.wait_for_line("epoch 20$")

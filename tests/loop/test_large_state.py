@@ -227,7 +227,7 @@ def test_a_task_that_waits_in_recv_gets_a_long_array_without_a_copy(tmp_path):
     assert (done.status, done.stdout) == (0, "1.0 0\n"), done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [2, None, 4])
 def test_tasks_with_one_model_write_it_once_and_resume_on_any_number_of_processes(loop, ranks):
     place = loop.parent / "checkpoints"

@@ -45,6 +45,7 @@ def test_an_example_survives_with_the_result_of_its_original(tmp_path, name, arg
 
 
 @needs("torch")
+@pytest.mark.soak
 def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
     source = """
         import torch, torch.distributed as dist
