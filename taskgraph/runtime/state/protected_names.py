@@ -31,6 +31,7 @@ _MOST = 10_000
 _WIDEST = 1_000
 """Length of the longest list or dict that is searched."""
 
+_CONTAINERS = (dict, list, tuple)
 _DATA = (type(None), int, float, complex, str, bytes, bytearray, np.generic, np.dtype)
 _CODE = (type, ModuleType, FunctionType, MethodType, logging.Logger)
 _CLOSED = (*_DATA, *_CODE)
@@ -322,29 +323,25 @@ def _arrays_of(task: object) -> Iterator[tuple[tuple[Step, ...], NDArray[Any]]]:
     near: deque[tuple[tuple[Step, ...], Any]] = deque([((), task)])
     while near and len(seen) < _MOST:
         path, owner = near.popleft()
-        for step, value in _parts_of(owner):
+        is_item = isinstance(owner, _CONTAINERS)
+        for key, value in _parts_of(owner):
             if isinstance(value, np.ndarray):
-                yield (*path, step), value
+                yield (*path, Step(is_item, key)), value
             elif id(value) not in seen and not isinstance(value, _CLOSED):
                 seen.add(id(value))
-                near.append(((*path, step), value))
+                near.append(((*path, Step(is_item, key)), value))
 
 
-def _parts_of(owner: Any) -> Iterable[tuple[Step, Any]]:
-    """Return what an object refers to, without calling user code."""
-    if isinstance(owner, dict | list | tuple):
+def _parts_of(owner: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the items or the attributes of an object, without calling user code."""
+    if isinstance(owner, _CONTAINERS):
         if len(owner) > _WIDEST:
             return ()
-        items = list(owner.items()) if isinstance(owner, dict) else enumerate(owner)  # a copy: threads may add items
-        return [(Step(True, key), value) for key, value in items]
+        return list(owner.items() if isinstance(owner, dict) else enumerate(owner))  # a copy: threads may add items
     kind: type = type(owner)
     if kind.__module__.startswith("taskgraph."):  # references that the framework holds are not names of the task
         return ()
-    attributes = list(getattr(owner, "__dict__", {}).items())
-    return [
-        *((step, step.follow(owner)) for step in _slots_of(kind)),
-        *((Step(False, name), part) for name, part in attributes),
-    ]
+    return [*[(step.key, step.follow(owner)) for step in _slots_of(kind)], *getattr(owner, "__dict__", {}).items()]
 
 
 @lru_cache(256)
