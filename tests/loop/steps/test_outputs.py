@@ -13,6 +13,7 @@ import pytest
 
 from taskgraph.backends.preload import LIBRARY, preloading
 from taskgraph.loop.steps.outputs.journal import HOME
+from taskgraph.loop.steps.outputs.trimming import LONGEST_S, pause_after
 from tests.scripts import LIMIT_S, run, start, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
@@ -258,6 +259,13 @@ def test_beyond_its_limit_the_journal_frees_the_quota_and_names_the_file(tmp_pat
     script = failed_in_step_5(tmp_path, body, outputs_limit_mb=1)
     assert sum(path.stat().st_size for path in (tmp_path / HOME).rglob("*") if path.is_file()) < 1 << 20
     assert "frame4 (the journal has no copy" in resumed(script, outputs_limit_mb=1).stderr
+
+
+def test_trims_do_not_come_ever_later_although_each_has_as_much_to_do_as_has_piled_up():
+    pause_s = 1.0
+    for _ in range(50):
+        pause_s = pause_after(0.01 * pause_s, has_store=False)
+    assert pause_s == LONGEST_S
 
 
 @pytest.mark.soak

@@ -22,9 +22,16 @@ WRITING_S = 120.0
 SURVEY_S = 10.0
 """The least time between two looks at that store, in seconds."""
 WORK_PER_COST = 200
+LONGEST_S = 20.0
+"""The longest time between two trims, in seconds."""
 _PATIENCE_S = 30.0
 
 log = logging.getLogger(__name__)
+
+
+def pause_after(cost_s: float, *, has_store: bool) -> float:
+    """Return the seconds until the next trim. A later one has more to do, so without a limit each would come later."""
+    return max(SURVEY_S * has_store, min(WORK_PER_COST * cost_s, LONGEST_S))
 
 
 class Trimmer:
@@ -58,8 +65,7 @@ class Trimmer:
                 self._journal.trim(self._of_checkpoints(), recent, self._config.outputs_limit_mb << 20)
         except (CheckpointError, DamagedJournal, OSError) as error:
             log.debug("the journal of the outputs is not trimmed: %s", error)
-        least_s = 0.0 if self._config.checkpoint is None else SURVEY_S
-        self._due = time.monotonic() + max(least_s, WORK_PER_COST * time.thread_time())
+        self._due = time.monotonic() + pause_after(time.thread_time(), has_store=self._config.checkpoint is not None)
 
     def _of_checkpoints(self) -> set[int]:
         """Return the segments that checkpoints may resume from. At the end of a loop one state has three boundaries."""
