@@ -25,6 +25,7 @@ from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import assigned_after
 from taskgraph.loop.cpython.names import constants_loaded
 from taskgraph.loop.state.kinds import is_refused_by_pickle
+from taskgraph.loop.state.origin import is_of_library
 
 _LONGEST = 10_000
 """A longer text is no formula or query."""
@@ -76,6 +77,8 @@ def _may_be_read(value: object, depth: int = 4) -> bool:
     if isinstance(value, _PLAIN):
         return True
     if isinstance(value, list | tuple | set | frozenset | dict):
+        if any(is_of_library(getattr(type(value), name, None)) for name in ("__iter__", "values")):
+            return False  # a registry, which may import whatever it lists
         items = itertools.chain(value, value.values()) if isinstance(value, dict) else value
         return bool(checksum_of_atoms(value)) or (depth > 0 and all(_may_be_read(one, depth - 1) for one in items))
     return any(hasattr(type(value), name) for name in _OF_TABLES) and not is_refused_by_pickle(value)

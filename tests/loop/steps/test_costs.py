@@ -48,3 +48,20 @@ def test_short_epochs_with_a_costly_state_are_not_searched_each_time_and_survive
     done = run(write(tmp_path, source), env={"KILL": ""})
     assert done.status == 0 and "total 216" in done.stdout and "goes on at" in done.stderr, done
     assert re.search(r"epoch \d\nepoch \d\n", done.stdout), done
+
+
+def test_the_registry_of_a_library_is_not_read_because_an_import_names_it(tmp_path):
+    (packages := tmp_path / "site-packages").mkdir()
+    (packages / "models.py").write_text(
+        "class Lazy(dict):\n    def values(self):\n        raise SystemExit('all is imported')\nREGISTRY = Lazy(a=len)"
+    )
+    source = """
+        sys.path.append("site-packages")
+        def main():
+            from models import REGISTRY
+            for step in tg.steps(2):
+                say("step", step)
+        main()
+    """
+    done = run(write(tmp_path, source), ranks=1)
+    assert done.status == 0 and "step 1" in done.stdout, done
