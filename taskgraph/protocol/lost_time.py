@@ -55,7 +55,7 @@ class Ledger:
     disturbed
         All that is still to be compared with steps at full strength.
     alive_at, absent_s
-        When the job was last seen to run, and for how much of `disturbed` it had no ranks. That is lost for certain.
+        When the job was last seen to run, and for how much of `disturbed` it stood still. That is lost for certain.
     """
 
     load: int = 1
@@ -131,6 +131,10 @@ class Ledger:
         if not self.full.steps:
             self.full = Stretch(self.slow.steps, self.slow.steps * self.step_s)
         self.load, self.interrupted_at, self.slow = load, now, Stretch()
+
+    def pause(self, seconds: float) -> None:
+        """Record how long a recovery in place has taken."""
+        self.absent_s += seconds
 
     def relaunch(self, now: float, load: int) -> None:
         """Record that another attempt goes on with this ledger."""

@@ -82,6 +82,12 @@ class Run:
         return Pulse(attempt=0, position=position, began_at=0.0, tasks=6, ranks=5, hosts=["a"], ledger=self.ledger)
 
 
+def test_the_pause_of_a_recovery_is_lost_although_later_steps_are_faster():
+    run = Run().steps(100, 0.01).fail(load=2, takes_s=0.05)
+    run.ledger.pause(0.05)
+    assert run.steps(100, 0.005).ledger.lost_s == pytest.approx(0.05)
+
+
 def test_slower_steps_count_as_lost_time():
     run = Run().steps(100, 0.01).fail(load=2, takes_s=0.025).steps(500, 0.02)
     assert run.ledger.lost_s == pytest.approx(5.025)

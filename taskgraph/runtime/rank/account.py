@@ -87,6 +87,11 @@ class Account:
             if self._tells:  # at once: the job is slower until the supervisor knows
                 self._tell(self._last_seen)
 
+    def paused(self, seconds: float) -> None:
+        """Record how long the job has stood still for that recovery."""
+        with self._lock:
+            self.ledger.pause(seconds)
+
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Note the steps, and give a pulse."""
         with self._lock:

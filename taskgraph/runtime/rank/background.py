@@ -39,7 +39,7 @@ from taskgraph.runtime.rank.exit import exit_for_relaunch, exit_now
 from taskgraph.runtime.rank.observer import Observer
 from taskgraph.runtime.rank.peer_watch import PeerProcessWatch
 from taskgraph.runtime.rank.rank_listener import RankListener
-from taskgraph.runtime.rank.timeline import Timeline
+from taskgraph.runtime.rank.timeline import Recovered, Timeline
 from taskgraph.runtime.rank.watching import Watching
 from taskgraph.runtime.sidecar.etcd_state import Patience
 from taskgraph.runtime.sidecar.periodic import Show
@@ -229,6 +229,11 @@ class BackgroundThreads:
             history = newest[1] if newest is not None else decision.history
             upto = {generation: at for generation, at in history.items() if generation <= decision.generation}
             self._checkpointing.adopted(decision, upto)
+
+    def recovered(self, recovered: Recovered) -> None:
+        """Record what a recovery has cost."""
+        self.account.paused(recovered.restored_s)
+        self.watching.recovered(recovered)
 
     def save_before_error(self, generation: Generation) -> str | None:
         """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""

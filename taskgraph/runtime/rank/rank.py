@@ -307,7 +307,7 @@ def _worker(
         save=background.save_before_error,
         close_account=background.account.close,
         loss_of_files=background.directory_watch.ending,
-        on_recovered=background.watching.recovered,
+        on_recovered=background.recovered,
         on_finishing=background.watching.finishing,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
