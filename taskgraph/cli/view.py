@@ -219,6 +219,8 @@ def _saved(job: Found, kind: Literal["boundary", "checkpoint"], at: float | None
 def _failures(job: Found) -> Text:
     record = job.record
     text = f"{record.failures}, {duration(record.lost_s)} lost" if record.failures else "none"
+    if job.is_relaunching and not record.failures:  # the next launch writes the record
+        text = "none before this relaunch"
     for last in [one for one in record.events if one.kind == "failure"][-1:]:
         text += f"; {_coarse(_age_s(job, last.at) or 0)} ago: {last.text.partition('; ')[0]}"
     return _text(text)

@@ -129,7 +129,7 @@ class Progress:
         elif self._mode == "lines":
             figures = [f"{self._unit} {epoch}" + (f" of {epochs}" if epochs is not None else ""), str(self._pace)]
             line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
-            self._attempt(lambda: print(line, file=self._stream, flush=True))
+            self._attempt(lambda: print(f"taskgraph: {line}", file=self._stream, flush=True))
 
     def _draw(self, epoch: Epoch, epochs: int | None) -> None:
         if self._bar is None:

@@ -50,7 +50,7 @@ def test_under_mpirun_that_is_said_although_the_rank_that_says_it_is_late(tmp_pa
     (program := tmp_path / "late.py").write_text(
         "import os, time, taskgraph as tg\n"
         "time.sleep(3 * (os.environ['OMPI_COMM_WORLD_RANK'] == '0'))\n"
-        "raise SystemExit(tg.run(print))\n"
+        "def nothing(comm): pass\ntg.run(nothing)\n"
     )
     done = spmd.run(program, ranks=2, ulfm=True, flags=["--mca", "pml", "ucx"])
     assert done.status and "--with-ft ulfm does not work with pml ucx" in done.stderr, done

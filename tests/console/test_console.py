@@ -116,14 +116,17 @@ def test_lines_come_every_ten_seconds_and_not_before(clock, stream):
         progress.update(1000 + second * 40, 5000)
         clock.now += 1
     progress.close()
-    assert stream.getvalue().splitlines() == ["epoch 1400 of 5000", "epoch 1800 of 5000, 40.0 epochs/s"]
+    assert stream.getvalue().splitlines() == [
+        "taskgraph: epoch 1400 of 5000",
+        "taskgraph: epoch 1800 of 5000, 40.0 epochs/s",
+    ]
 
 
 def test_a_line_names_the_job_and_leaves_out_what_nobody_knows(clock, stream):
     progress = Progress("lines", name="heat", stream=stream, clock=clock)
     clock.now += LINE_EVERY_S
     progress.update(12)
-    assert stream.getvalue() == "heat: epoch 12\n"
+    assert stream.getvalue() == "taskgraph: heat: epoch 12\n"
 
 
 @pytest.mark.parametrize("mode", ["lines", "off"])
@@ -182,7 +185,7 @@ def test_a_stream_without_a_descriptor_is_written_to(clock):
     progress = Progress("lines", stream=tee, clock=clock)
     clock.now += LINE_EVERY_S
     progress.update(1, 3)
-    assert tee.text == "epoch 1 of 3\n"
+    assert tee.text == "taskgraph: epoch 1 of 3\n"
 
 
 def test_a_stream_that_fails_in_a_way_of_its_own_ends_the_progress_and_not_the_job(clock, monkeypatch):

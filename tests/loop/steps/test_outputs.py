@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -70,6 +71,13 @@ def test_random_changes_with_kills_end_with_the_tree_of_an_undisturbed_run(tmp_p
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert "undid the later changes" in done.stderr
     assert "do not go back" not in done.stderr
+
+
+@pytest.mark.soak
+def test_a_file_that_has_come_and_gone_within_a_step_is_not_named(tmp_path):
+    body = """
+        append("log", step), append("lock", step), os.remove("lock")"""
+    assert re.search(r"undid the later changes to log\b", resumed(failed_in_step_5(tmp_path, body)).stderr)
 
 
 def test_only_files_go_back_that_the_job_has_made_and_its_loops_have_changed(tmp_path):

@@ -95,8 +95,11 @@ def published(journal: FileJournal, launch: int) -> UndoOutcome:
 
 def _report(plan: UndoPlan, journal: FileJournal) -> None:
     steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
-    steps = (one for one in steps if not plan.left.get(one.paths[-1]))  # these are named below
-    if undone := [one.paths[-1] for one in steps if one.kind != "new" or not (journal.root / one.path).exists()]:
+    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others are named below
+    newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
+    gone = {path for path in newest if not os.path.lexists(journal.root / path)}
+    passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
+    if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
         attic = journal.attic.directory
         kept = f"; what that took away is in {_shown(attic)} until the job writes it again" if attic.exists() else ""
         print(f"taskgraph: undid the later changes to {listed(undone)}{kept}", file=sys.stderr, flush=True)
