@@ -107,6 +107,11 @@ model = torch.nn.Linear(2, 2)
 BLOCK
 assert (saved.step, model.bias.tolist(), saved[3]["solver.fields['rho']"].tolist()) == (3, [2, 2], [9, 9])
 """,
+    'pytorch.md: for epoch in tg.steps(epochs, scratch=["outputs", "tokenizer"]):': """
+epochs, loader, outputs, tokenizer = 2, "abc", [], str.split
+BLOCK
+assert (epoch, i, batch) == (1, 2, "c")
+""",
     "graphs.md: def set_epoch(self, ctx, epoch):": """
 loss = 0.5
 class Fragment(tg.Task):
