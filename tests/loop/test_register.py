@@ -282,7 +282,7 @@ def test_a_package_offers_an_adapter_that_is_loaded_with_its_library(tmp_path):
             return last
         tg.run(plain)
         loaded = {name.rpartition(".")[2] for name in sys.modules if ".adapters." in name}
-        print("teach" in sys.modules, sorted(loaded - {"rich", *sys.stdlib_module_names}))
+        print("teach" in sys.modules, sorted(loaded - {"rich", "_compressed", *sys.stdlib_module_names}))
         print(tg.run(counts, tasks=2, rehearse=True))
         import wave
         tg.run(plain)
