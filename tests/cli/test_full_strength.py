@@ -155,7 +155,7 @@ def test_without_a_replacement_the_slower_steps_count_as_lost(tmp_path, options,
     assert float(re.search(r"(\S+) s of time lost", done.stderr)[1]) > 0
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["run", "steps"])
 def test_a_job_with_a_rank_that_hangs_is_launched_again_with_the_stacks_in_the_log(tmp_path, kind):
     (hang := tmp_path / "hang").touch()

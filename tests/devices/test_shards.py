@@ -50,7 +50,7 @@ SHARDS = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("shape", "splits_layers"), [((1, 2), False), ((2, 2), False), ((2, 2), True)], ids=["FSDP", "HSDP", "FSDP and TP"]
 )

@@ -204,7 +204,7 @@ HIDDEN = """
 """
 
 
-@pytest.mark.soak_except(0, 2)
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("flags", "use", "found"),
     [

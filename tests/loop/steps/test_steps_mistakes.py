@@ -91,7 +91,7 @@ def test_ranks_that_disagree_end_the_job(tmp_path, source, text):
     assert "relaunch" not in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("source", "text"), UNSEEN.values(), ids=UNSEEN)
 def test_a_rank_that_leaves_alone_is_named_from_another_host(tmp_path, source, text):
     done = run(write(tmp_path, source), ranks_per_host=1)
