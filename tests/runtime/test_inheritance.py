@@ -12,18 +12,20 @@ from pathlib import Path
 import pytest
 
 from taskgraph.backends.commit_record import CommitRecords
-from taskgraph.backends.files import write_atomically
+from taskgraph.backends.files import write_atomically, write_process
 from taskgraph.backends.processes import Process, alive, kill
 from taskgraph.backends.slots import SlotDir
 from taskgraph.protocol.attempts import first_generation
 from taskgraph.protocol.inventory import CommitPoint
-from taskgraph.runtime.host.directory import HostDir
+from taskgraph.runtime.host.directory import HostDir, machine
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
 from taskgraph.runtime.host.roster import add_rank
+from taskgraph.runtime.host.stale_runs import remove_stale_runs
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.host.user_directory import user_files
 from taskgraph.runtime.keeper.guard import find_keepers, start_keeper
-from taskgraph.runtime.start.inheritance import inherit
+from taskgraph.runtime.start import inheritance
+from taskgraph.runtime.start.inheritance import end_all, inherit
 
 RUN_ID, OTHER = "0123456789abc", "fffffffffffff"
 
@@ -72,6 +74,15 @@ def test_the_ranks_that_are_left_are_killed_before_their_slots_are_taken(tmp_pat
     assert not alive(process)
     assert directory.slots.exists()
     assert not before.exists()
+
+
+def test_a_job_that_starts_between_that_kill_and_the_move_does_not_take_them_for_stale(tmp_path, rank, monkeypatch):
+    before, process = launched(tmp_path, 0), Process.of(rank.pid)
+    write_process(before.owner, process, machine())
+    add_rank(before, 0, process)
+    monkeypatch.setattr(inheritance, "end_all", lambda old: (end_all(old), remove_stale_runs(tmp_path)))
+    directory, attempt = next_launch(tmp_path)
+    assert inherit(directory, "n0", attempt) is not None
 
 
 def test_a_keeper_is_killed_that_was_stopped_before_it_had_written_its_id(tmp_path: Path):

@@ -98,8 +98,9 @@ class Keeper:
         """Run until the host is no longer needed, then clean up."""
         if self._etcd is not None and self._spec.etcd == "serve":
             self._serve_etcd(self._etcd)
-        with contextlib.suppress(OSError):  # other keepers remove the same files, and may be faster
-            remove_stale_runs(self._directory.base)
+        if self._spec.attempt is None or not self._spec.attempt.number:  # a relaunch is taking over such a directory
+            with contextlib.suppress(OSError):  # other keepers remove the same files, and may be faster
+                remove_stale_runs(self._directory.base)
         remove_empty_sessions(tempfile.gettempdir())
         remove_lone_segments()
         import_module("taskgraph.backends.etcd")  # only now: importing gRPC takes longer than starting an etcd

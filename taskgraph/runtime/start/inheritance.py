@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskgraph.backends.commit_record import CommitRecords
+from taskgraph.backends.files import write_process
 from taskgraph.backends.processes import Process, alive, kill, kill_group
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.backends.slots import SlotDir
@@ -125,6 +126,8 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
         if old.path != directory.path
     ]
     for old in others:
+        with contextlib.suppress(OSError):  # without a live process it would be removed as stale
+            write_process(old.owner, Process.current(), machine())
         end_all(old)
     for old in reversed(others):  # the newest attempt has taken over the slots of the others
         commit_point = max(commit_point, _recorded_commit(old))
