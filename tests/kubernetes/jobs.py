@@ -105,8 +105,8 @@ class Job:
     def _collect(self) -> None:
         files: dict[Path, IO[str]] = {}
         while not self._removed.wait(0.1):
-            for path in set((self.lab.state / "log/pods").glob(f"default_{self.name}-*/*/0.log")) - self._earlier:
-                with suppress(FileNotFoundError):
+            with suppress(FileNotFoundError):  # a pod has just been removed
+                for path in set((self.lab.state / "log/pods").glob(f"default_{self.name}-*/*/0.log")) - self._earlier:
                     files[path] = files.get(path) or path.open()
             for path, file in files.items():
                 index = path.parent.parent.name.removeprefix(f"default_{self.name}-").partition("-")[0]
