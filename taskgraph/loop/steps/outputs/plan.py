@@ -94,7 +94,8 @@ def plan_undo(before: Ownership, steps: Sequence[Change], start: Sequence[Change
             plan.steps = [Change("lift", START, "", path, size=size), *plan.steps, Change("land", START, "", path)]
             walk.block(path, COMMITTED)
 
-    for path in sorted(paths | (before.files.keys() if now.is_copy else set())):
+    earlier = before.files.keys() if now.is_copy else before.files.keys() & _earlier_names(paths, steps)
+    for path in sorted(paths | earlier):
         stays = path in walk.blocked
         standing = after.of(path) if stays or (path in paths and path not in outputs) else before.of(path)
         standing = before.of(path) if stays and path not in after.files else standing
@@ -176,6 +177,15 @@ def _add_other_names(outputs: set[str], start: Sequence[Change]) -> None:
             outputs |= {rebased(path, one.other, one.path) for path in outputs}
         elif _concerns(one, outputs):
             outputs.update(one.paths)
+
+
+def _earlier_names(paths: set[str], steps: Sequence[Change]) -> set[str]:
+    """Return these paths, and the names that they had before their directories were moved."""
+    names = set(paths)
+    for one in reversed(steps):
+        if one.kind == "moved":
+            names |= {rebased(path, one.path, one.other) for path in names}
+    return names
 
 
 def _appended_by_calls(start: Sequence[Change]) -> dict[str, int]:
