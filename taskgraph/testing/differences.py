@@ -18,6 +18,11 @@ _SHOWN = 3
 
 _FRAMEWORK = re.compile(r"taskgraph: |.*fault (not )?injected: ")
 """Matches lines of taskgraph itself. They are among those of the driver if both go to the same file or logger."""
+_OF_HYDRA = re.compile(
+    r"^=+\n=   BAD TERMINATION OF ONE .*\n(=.*\n)+|^YOUR APPLICATION TERMINATED WITH .*\n(.*\n)Please see the FAQ.*",
+    re.M,
+)
+"""Matches what the launcher of MPICH prints to standard output after a kill."""
 
 
 class Differences(NamedTuple):
@@ -99,7 +104,7 @@ def in_printed(expected: str, found: str, ignore: Sequence[re.Pattern[str]] = ()
 
 def _lines(text: str, ignore: Sequence[re.Pattern[str]]) -> list[str]:
     """Return the driver's own lines, without what `ignore` matches and without empty lines."""
-    lines = [line for line in text.split("\n") if not _FRAMEWORK.match(line)]
+    lines = [line for line in _OF_HYDRA.sub("", text).split("\n") if not _FRAMEWORK.match(line)]
     for pattern in ignore:
         lines = [pattern.sub("", line) for line in lines]
     return [line.rstrip() for line in lines if line.strip()]

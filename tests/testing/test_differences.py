@@ -44,6 +44,15 @@ def test_printed_lines_may_come_in_any_order_and_again_but_none_may_miss():
     assert in_printed("a 1 s\n", "a 2 s\n", [re.compile(r"\d s")]) == Differences()
 
 
+def test_what_the_launcher_of_mpich_prints_after_a_kill_is_not_of_the_program():
+    banner = (
+        "\n=====\n=   BAD TERMINATION OF ONE OF YOUR APPLICATION PROCESSES\n=   EXIT CODE: 9\n=====\n"
+        "YOUR APPLICATION TERMINATED WITH THE EXIT STRING: Killed (signal 9)\n"
+        "This typically refers to a problem with your application.\nPlease see the FAQ page for debugging suggestions\n"
+    )
+    assert in_printed("=====\na\nb\n", f"=====\na\n{banner}b\n") == Differences()
+
+
 @pytest.mark.parametrize(
     ("found", "wrong"),
     [
