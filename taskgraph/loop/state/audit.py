@@ -46,7 +46,7 @@ def files_overwritten() -> list[str]:
 
 def _hear(event: str, arguments: tuple[Any, ...]) -> None:
     if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith("taskgraph.backends."):
-        return  # a recovery would wait for what follows
+        return  # these files are ours, and looking at them would slow a recovery down
     if event == "open":
         path, _, flags = arguments
         if flags & _WRITES:

@@ -77,9 +77,9 @@ def _may_be_read(value: object, depth: int = 4) -> bool:
     if isinstance(value, _PLAIN):
         return True
     if isinstance(value, list | tuple | set | frozenset | dict):
-        if any(is_of_library(getattr(type(value), name, None)) for name in ("__iter__", "values")):
-            return False  # a registry, which may import whatever it lists
-        items = itertools.chain(value, value.values()) if isinstance(value, dict) else value
+        if isinstance(value, dict) and is_of_library(type(value).values) and not dict.__len__(value):
+            return False  # a lazy registry: reading it may import all that it lists
+        items = itertools.chain(dict.keys(value), dict.values(value)) if isinstance(value, dict) else value
         return bool(checksum_of_atoms(value)) or (depth > 0 and all(_may_be_read(one, depth - 1) for one in items))
     return any(hasattr(type(value), name) for name in _OF_TABLES) and not is_refused_by_pickle(value)
 

@@ -98,7 +98,8 @@ class Keeper:
         """Run until the host is no longer needed, then clean up."""
         if self._etcd is not None and self._spec.etcd == "serve":
             self._serve_etcd(self._etcd)
-        if self._spec.attempt is None or not self._spec.attempt.number:  # a relaunch is taking over such a directory
+        # During a relaunch, the directory with the snapshots of the last attempt may look stale for a moment.
+        if self._spec.attempt is None or not self._spec.attempt.number:
             with contextlib.suppress(OSError):  # other keepers remove the same files, and may be faster
                 remove_stale_runs(self._directory.base)
         remove_empty_sessions(tempfile.gettempdir())

@@ -23,12 +23,13 @@ def test_an_exception_of_one_rank_ends_the_job(tmp_path, flags):
 @pytest.mark.soak
 def test_a_kill_in_a_program_without_a_loop_is_no_success(tmp_path):
     script = tmp_path / "script.py"
-    script.write_text("import os, taskgraph\nif os.environ['RANK'] == '1': os.kill(os.getpid(), 9)\n")
-    done = run(script, flags=["--torch"])
-    if done.status == 9:  # the launcher of MPICH ends the job itself, and returns the signal
-        return
-    assert done.status == 137, done
-    assert "rank 1 was killed" in done.stderr
+    rank = "os.environ.get('PMI_RANK') or os.environ['OMPI_COMM_WORLD_RANK']"
+    script.write_text(f"import os, taskgraph\nif ({rank}) == '1': os.kill(os.getpid(), 9)\n")
+    done = run(script)
+    if b"HYDRA" in subprocess.run(["mpirun", "--version"], capture_output=True, timeout=60).stdout:
+        assert done.status == 9, done  # the launcher of MPICH ends the job itself, and returns the signal
+    else:
+        assert done.status == 137 and "rank 1 was killed" in done.stderr, done
 
 
 @pytest.mark.soak

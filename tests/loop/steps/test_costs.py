@@ -1,7 +1,9 @@
 """What it costs to begin and end the loops within a step counts against the time for snapshots."""
 
 import re
+import textwrap
 
+from taskgraph.loop.state.by_name import _may_be_read
 from taskgraph.loop.steps.stride import PLAIN_S, Stride
 from tests.scripts import run, write
 
@@ -48,6 +50,14 @@ def test_short_epochs_with_a_costly_state_are_not_searched_each_time_and_survive
     done = run(write(tmp_path, source), env={"KILL": ""})
     assert done.status == 0 and "total 216" in done.stdout and "goes on at" in done.stderr, done
     assert re.search(r"epoch \d\nepoch \d\n", done.stdout), done
+
+
+def test_a_dictionary_of_a_library_with_plain_data_counts_although_only_a_text_names_it():
+    class Sorted(dict):
+        values = textwrap.dedent  # any function of a library
+
+    assert _may_be_read(Sorted(a=1.0))
+    assert not _may_be_read(Sorted())
 
 
 def test_the_registry_of_a_library_is_not_read_because_an_import_names_it(tmp_path):
