@@ -200,7 +200,7 @@ def test_only_its_adapter_names_a_library():
 
 def test_no_module_imports_an_adapter():
     def adapter(module: str) -> str:
-        return module.partition(".adapters.")[2].partition(".")[0]
+        return module.removeprefix("taskgraph.").partition(".adapters.")[2].partition(".")[0]
 
     def shared(module: str) -> tuple[str, ...]:
         return ("_replay", "_compressed") if adapter(module) else ()
@@ -209,19 +209,16 @@ def test_no_module_imports_an_adapter():
     assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module), *shared(module))]
 
 
-# These store memory, or have a layout in the checkpoints of a release that `taskgraph.register` would change.
-WITHIN_THE_CORE = {"torch", "torchdata", "cupy", "jax", "pandas", "mpi4py", "tqdm", "__init__"}
-
-
-def test_all_other_adapters_use_only_what_is_public():
-    public = {*taskgraph.__all__, *taskgraph.adapters.__all__}
-    private = {
-        path.stem
-        for path in (PACKAGE / "loop" / "adapters").glob("*.py")
+def test_our_adapters_use_only_what_is_public():
+    modules = taskgraph, taskgraph.adapters, taskgraph.adapters.arrays, taskgraph.adapters.loaders
+    public = {name for module in modules for name in module.__all__}
+    adapters = set((PACKAGE / "loop" / "adapters").rglob("*.py")) - {PACKAGE / "loop" / "adapters" / "__init__.py"}
+    assert not [
+        f"{path.name}: {name or module}"
+        for path in adapters
         for module, name in named(path)
-        if module.startswith("taskgraph") and ".loop.adapters._" not in module and name not in public
-    }
-    assert private == WITHIN_THE_CORE - {"torch"}
+        if module.startswith("taskgraph") and ".loop.adapters." not in module and name not in public
+    ]
 
 
 def test_each_library_on_the_page_has_an_adapter():

@@ -9,10 +9,10 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.loop.state.adapter import Adapter, Cause, adapt, libraries
-from taskgraph.loop.state.devices import AllocationOf, DeviceAllocation, RestoredAllocation, SavedAllocations, itself
+from taskgraph.loop.state.adapter import Cause
+from taskgraph.loop.state.devices import AllocationOf, DeviceAllocation, RestoredAllocation, SavedAllocations
 from taskgraph.loop.state.digest import checksum
-from taskgraph.loop.state.gaps import Gap, note_gap
+from taskgraph.loop.state.for_adapters import Numbers, declare, not_protected, register_arrays, register_generators
 from taskgraph.loop.state.kind import DevicePlace, Kind, Reduced
 
 cupy: Any = import_module("cupy")
@@ -70,11 +70,9 @@ class _Views:
         return False
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
-        if type(value) is AllocationOf and (saved := self._allocations.stand_in(value.array)):
-            return itself, (saved,)
         if is_state and type(value) is cupy.ndarray and (saved := self._allocations.stand_in(value)):
             return _view, (saved, _offset(value), value.shape, value.dtype, value.strides)
-        return None
+        return self._allocations.reduce(value)
 
 
 class _Array(Kind):
@@ -114,7 +112,7 @@ class _Random:
     def take(self) -> None:
         if cupy.random._generator._random_states:
             remedy = "The result is the same only if each step that draws calls cupy.random.seed(...) first"
-            note_gap(Gap("cupy.random", "a generator of cuRAND, whose state cannot be read", remedy))
+            not_protected("cupy.random", "a generator of cuRAND, whose state cannot be read", remedy)
 
     def restore(self, state: None) -> None:
         pass
@@ -131,8 +129,6 @@ def _fault_in(error: BaseException) -> Cause | None:
     return Cause.DEVICE if is_of_cuda and getattr(error, "status", 0) in _OF_HARDWARE else None
 
 
-adapt("cupy.ndarray", Adapter(_Array(), digest=lambda one: checksum(one.get()), size=lambda one: one.nbytes))
-libraries.shared_memory.append(_Views)
-libraries.faults.append(_fault_in)
-libraries.generators["cupy"] = _Random()
-libraries.uses_devices.append(lambda: True)
+declare("cupy.ndarray", kind=_Array(), numbers=Numbers(lambda one: checksum(one.get()), lambda one: one.nbytes))
+register_arrays(shared_memory=_Views, uses_devices=lambda: True, fault=_fault_in)
+register_generators("cupy", _Random())

@@ -12,12 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries
 from taskgraph.loop.state.devices import Readable
+from taskgraph.loop.state.for_adapters import declare, register_arrays
 from taskgraph.loop.state.kind import Reduced
-from taskgraph.loop.state.kinds import CALLER
 from taskgraph.loop.state.packed import ArrayContent
-from taskgraph.program.device_memory import DeviceMemory
 
 jax: Any = import_module("jax")
 
@@ -37,9 +35,9 @@ class _Piece(Readable):
         target[:] = np.asarray(self._data).reshape(-1).view(np.uint8)
 
 
-def _reduce_array(array: Any, is_state: bool) -> Reduced | None:
+def _reduce_array(array: Any) -> Reduced | None:
     """Return how to make an array again. JAX's own pickle puts it on the default device."""
-    if not is_state or array.is_deleted() or not array.committed or not array.size:
+    if array.is_deleted() or not array.committed or not array.size:
         return None
     pieces: dict[str, ArrayContent] = {}  # replicas are saved once
     shards = [
@@ -51,7 +49,7 @@ def _reduce_array(array: Any, is_state: bool) -> Reduced | None:
 def _array(shape: tuple[int, ...], dtype: Any, is_weak: bool, sharding: Any, shards: list[tuple[Any, Any]]) -> Any:
     pieces = []
     for device, data in shards:
-        own = data.copy() if isinstance(data, DeviceMemory) else np.array(data)  # on the CPU JAX would keep a view
+        own = data.copy() if isinstance(data, Readable) else np.array(data)  # on the CPU JAX would keep a view
         pieces.append(jax.device_put(own.view(dtype).reshape(sharding.shard_shape(shape)), device))
     array = jax.make_array_from_single_device_arrays(shape, sharding, pieces)
     array.aval = array.aval.update(weak_type=is_weak)
@@ -71,7 +69,7 @@ def _uses_devices() -> bool:
     return bool(jax._src.xla_bridge.backends_are_initialized() and jax.default_backend() != "cpu")
 
 
-adapt(lambda cls: cls.__name__ == "PjitFunction", Adapter(CALLER))
-adapt(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), Adapter(reduce=_reduce_array))
-adapt("jax.Device", Adapter(reduce=lambda device, _: (_device, (device.platform, device.id))))
-libraries.uses_devices.append(_uses_devices)
+declare(lambda cls: cls.__name__ == "PjitFunction", caller=True)
+declare(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), reduce_state=_reduce_array)
+declare("jax.Device", reduce=lambda device: (_device, (device.platform, device.id)))
+register_arrays(uses_devices=_uses_devices)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt_for_steps
 from taskgraph.loop.state.for_adapters import declare
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.origin import imported
@@ -45,7 +44,7 @@ class _File(Kind):
             value.Seek(content)
 
 
-def _reduce_request(request: Any, is_state: bool) -> Reduced | None:
+def _reduce_request(request: Any) -> Reduced | None:
     _refuse_active(request)
     return None if request else (type(request), ())
 
@@ -55,6 +54,6 @@ def _is_handle(cls: type) -> bool:
     return not names.isdisjoint(("Comm", "Group", "Datatype", "Op", "Win", "Info", "Errhandler", "Session"))
 
 
-adapt_for_steps("mpi4py.MPI.Request", Adapter(_Request(), reduce=_reduce_request, is_given=True))
-adapt_for_steps("mpi4py.MPI.File", Adapter(_File(), is_given=True))
+declare("mpi4py.MPI.Request", kind=_Request(), reduce=_reduce_request, steps_only=True)
+declare("mpi4py.MPI.File", kind=_File(), steps_only=True)
 declare(_is_handle, handle=True)

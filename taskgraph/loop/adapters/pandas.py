@@ -14,10 +14,8 @@ import numpy as np
 import xxhash
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state.adapter import Adapter, adapt
-from taskgraph.loop.state.for_adapters import declare_package
+from taskgraph.loop.state.for_adapters import Numbers, declare, declare_package
 from taskgraph.loop.state.kind import Checked, Kind, Reduced
-from taskgraph.loop.state.kinds import OPAQUE
 
 pandas: Any = import_module("pandas")
 
@@ -58,7 +56,7 @@ def _have_same_bytes(one: Any, other: Any) -> bool:
     return first.shape == second.shape and bool(np.array_equal(first, second))
 
 
-def reduce_table(value: Any, is_state: bool) -> Reduced | None:
+def reduce_table(value: Any) -> Reduced | None:
     """Return how to make a table again with attributes that the program has given it. None: it has none."""
     own = {name: one for name, one in vars(value).items() if name[0] != "_" and name not in value._metadata}
     return (_bare, (type(value),), (value.__getstate__(), own), None, None, _fill) if own else None
@@ -119,12 +117,10 @@ class _TableToRead(Kind):
         skip_rows(value, content)
 
 
-_INDEX = Adapter(outside=OPAQUE, digest=checksum_of_table, size=lambda table: int(np.sum(table.memory_usage())))
-_TABLE = _INDEX._replace(outside=_Table(), reduce=reduce_table, named_state=columns_of)
+_NUMBERS = Numbers(checksum_of_table, lambda table: int(np.sum(table.memory_usage())))
 
-adapt("pandas.DataFrame", _TABLE)
-adapt("pandas.Series", _TABLE)
-adapt("pandas.Index", _INDEX)
-adapt("pandas.io.parsers.readers.TextFileReader", Adapter(_TableToRead()))
-
+for _name in ("pandas.DataFrame", "pandas.Series"):
+    declare(_name, outside=_Table(), reduce=reduce_table, state_dict=columns_of, numbers=_NUMBERS)
+declare("pandas.Index", numbers=_NUMBERS)
+declare("pandas.io.parsers.readers.TextFileReader", kind=_TableToRead())
 declare_package("pandas", restores_in_place=True)

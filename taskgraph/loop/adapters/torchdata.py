@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt_for_steps, adapter_of
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
+from taskgraph.loop.state.for_adapters import declare, lacks_position
 from taskgraph.loop.state.kind import Kind, Parts
 
 _WITHOUT_ITERATOR = {"_iterator": None, "_initial_iter_for_state_dict": False}
@@ -33,8 +33,9 @@ class _Loader(Kind):
 def _lacks_position(loader: Any) -> str | None:
     if loader.num_workers and not hasattr(loader.dataset, "state_dict"):
         return "a StatefulDataLoader does not save the random numbers of its workers. A plain DataLoader can skip them"
-    of_dataset = adapter_of(type(loader.dataset)).lacks_position
-    return None if of_dataset is None else of_dataset(loader.dataset)
+    return lacks_position(loader.dataset)
 
 
-adapt_for_steps("torchdata.stateful_dataloader.StatefulDataLoader", Adapter(_Loader(), lacks_position=_lacks_position))
+declare(
+    "torchdata.stateful_dataloader.StatefulDataLoader", kind=_Loader(), lacks_position=_lacks_position, steps_only=True
+)

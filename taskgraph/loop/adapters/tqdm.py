@@ -5,14 +5,10 @@ Tested with 4.70.
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
-from taskgraph.loop.state.adapter import Adapter, adapt, libraries
+from taskgraph.loop.state.for_adapters import declare, declare_package
 from taskgraph.loop.state.kind import Kind
-from taskgraph.loop.state.kinds import AS_IT_IS
-
-_MODULES = r"tqdm(?!\.contrib)"
 
 
 class _Bar(Kind):
@@ -28,7 +24,11 @@ class _Bar(Kind):
         value.n = content
 
 
-adapt(lambda cls: bool(re.match(_MODULES, str(cls.__module__))) and hasattr(cls, "set_postfix"), Adapter(_Bar()))
-adapt(lambda cls: bool(re.match(_MODULES, str(cls.__module__))), Adapter(AS_IT_IS))
+def _is_of_tqdm(cls: type) -> bool:
+    return str(cls.__module__).startswith("tqdm") and not cls.__module__.startswith("tqdm.contrib")
 
-libraries.bars.append(_MODULES)
+
+declare(lambda cls: _is_of_tqdm(cls) and hasattr(cls, "set_postfix"), kind=_Bar())
+declare(_is_of_tqdm, constant=True)
+declare_package("tqdm", shows_progress=True)
+declare_package("tqdm.contrib", shows_progress=False)

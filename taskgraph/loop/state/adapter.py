@@ -7,7 +7,6 @@ Rule 2: an adapter is loaded when its library has been imported completely, and 
 from __future__ import annotations
 
 import gc
-import re
 import sys
 import types
 import weakref
@@ -216,7 +215,7 @@ class Libraries:
     in_place
         Packages whose compiled classes have a ``__setstate__`` that also restores an old object.
     bars
-        Patterns for modules that show how far the program is, and do no more than to pass on the steps.
+        Whether modules show how far the program is, and do no more than to pass on the steps, by the start of the name.
     open_files
         Return the files that the library holds open for writing, for `taskgraph.steps`.
     trackers
@@ -237,7 +236,7 @@ class Libraries:
     of_thread: list[Callable[[], dict[str, Any]]] = field(default_factory=list)
     shared_memory: list[Callable[[Iterable[Any]], SharedMemory]] = field(default_factory=list)
     in_place: set[str] = field(default_factory=lambda: {"numpy", *sys.stdlib_module_names})
-    bars: list[str] = field(default_factory=list)
+    bars: dict[str, bool] = field(default_factory=dict)
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
     trackers: dict[str, Tracker] = field(default_factory=dict)
     cursors: list[Callable[[Iterable[Any]], Cursor | None]] = field(default_factory=list)
@@ -265,14 +264,8 @@ def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
     forget_all()
 
 
-def adapt_for_steps(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
-    """Add an adapter that counts only for `taskgraph.steps`, where all ranks run the code before the loop for real."""
-    _rules_of_steps.append((classes, adapter))
-    forget_all()
-
-
 def begin_steps() -> None:
-    """Let these adapters count from now on, before our others."""
+    """Let the adapters for `taskgraph.steps` count, before the others. There all ranks run the code before the loop."""
     global _is_for_steps
     _is_for_steps = True
     forget_all()
@@ -306,10 +299,10 @@ def give(cls: type | str, adapter: Adapter, *, steps_only: bool = False) -> None
         add()
 
 
-def add_rule(classes: str | Callable[[type], bool], adapter: Adapter, *, steps_only: bool) -> None:
+def add_rule(classes: str | Callable[[type], bool], adapter: Adapter, *, steps_only: bool, is_ours: bool) -> None:
     """Add an adapter that `taskgraph.adapters.declare` has made. Those of others come before ours."""
     rules = _rules_of_steps if steps_only else _rules
-    rules.insert(len(rules) if _loading and _loading[-1].startswith("taskgraph.") else 0, (classes, adapter))
+    rules.insert(len(rules) if is_ours else 0, (classes, adapter))
     forget_all()
 
 
@@ -370,7 +363,8 @@ def within(package: str) -> Callable[[type], bool]:
 
 def is_of_bar(module: object) -> bool:
     """Return whether a module is among `Libraries.bars`."""
-    return any(re.match(pattern, str(module)) for pattern in libraries.bars)
+    start = max(filter(str(module).startswith, libraries.bars), key=len, default=None)
+    return start is not None and libraries.bars[start]
 
 
 # ---- single objects ----
@@ -381,6 +375,8 @@ SCRATCH_OBJECTS: dict[int, object] = {}
 
 def mark_as_scratch(value: object) -> None:
     """Add an object to these. Those that nothing else refers to are forgotten."""
+    if id(value) in SCRATCH_OBJECTS:
+        return
     for key in [key for key in SCRATCH_OBJECTS if _references(SCRATCH_OBJECTS, key) <= _UNUSED]:
         if not isinstance(SCRATCH_OBJECTS[key], weakref.ref):
             del SCRATCH_OBJECTS[key]

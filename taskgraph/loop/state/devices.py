@@ -79,6 +79,11 @@ class SavedAllocations:
         self._saved: dict[tuple[str, int], _Saved] = {}
         self._taken: dict[object, None] = {}
 
+    def reduce(self, value: object) -> Reduced | None:
+        """Return how to make an `AllocationOf` again, as a `RestoredAllocation`. None: it is something else."""
+        saved = self.stand_in(value.array) if type(value) is AllocationOf else None
+        return None if saved is None else (itself, (saved,))
+
     def stand_in(self, array: Any) -> object | None:
         """Return what the pickle loads as the `RestoredAllocation` of an array. None: it has none."""
         if (memory := self._cls.of(array)) is None:
@@ -131,7 +136,7 @@ class RestoredAllocation:
 
 
 class AllocationOf:
-    """Stands for the allocation of an array in a content. `SharedMemory.reduce` replaces it, by `SavedAllocations`."""
+    """Stands for the allocation of an array in a content. `SavedAllocations.reduce` replaces it."""
 
     def __init__(self, array: Any) -> None:
         self.array = array

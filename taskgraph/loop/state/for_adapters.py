@@ -3,19 +3,50 @@
 from __future__ import annotations
 
 import ctypes
-import re
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+
+from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.loop.state import random_state
-from taskgraph.loop.state.adapter import Adapter, Holding, OpenFile, Tracker, add_rule, libraries
+from taskgraph.loop.state import patches, random_state
+from taskgraph.loop.state.adapter import (
+    Adapter,
+    Cause,
+    Cursor,
+    Generators,
+    Holding,
+    OpenFile,
+    SharedMemory,
+    Tracker,
+    adapter_of,
+    add_rule,
+    libraries,
+)
 from taskgraph.loop.state.gaps import Gap, note_gap
-from taskgraph.loop.state.kinds import AS_IT_IS, HANDLE
+from taskgraph.loop.state.kind import Kind, Reduced
+from taskgraph.loop.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
 from taskgraph.loop.state.origin import WITH_OWN_FILES
 from taskgraph.loop.state.register import register
+
+
+class Numbers(NamedTuple):
+    """How to read an object that holds many numbers, as a tensor or a table does.
+
+    Attributes
+    ----------
+    checksum, nbytes
+        Return a checksum of its data, and the number of its bytes.
+    arrays
+        Returns copies of its numbers. Only for a class whose memory an array of NumPy may share.
+    """
+
+    checksum: Callable[[Any], int]
+    nbytes: Callable[[Any], int]
+    arrays: Callable[[Any], list[NDArray[Any]]] | None = None
 
 
 def declare(
@@ -23,10 +54,20 @@ def declare(
     *,
     handle: bool = False,
     constant: bool = False,
+    caller: bool = False,
+    kind: Kind | None = None,
+    outside: Kind | None = None,
     whole: bool = False,
-    reduce: Callable[[Any], tuple[Any, ...] | None] | None = None,
+    by_attributes: bool = False,
+    restored: bool = True,
+    reduce: Callable[[Any], Reduced | None] | None = None,
+    reduce_state: Callable[[Any], Reduced | None] | None = None,
     refuse: Callable[[Any], str | None] | None = None,
     lacks_position: Callable[[Any], str | None] | None = None,
+    state_dict: Callable[[Any], Mapping[str, object]] | None = None,
+    numbers: Numbers | None = None,
+    growth: Callable[[Any], int] | None = None,
+    steps_only: bool = False,
 ) -> None:
     """Say what is special about objects that need no ``save=`` and ``restore=``.
 
@@ -41,15 +82,34 @@ def declare(
         makes them again. Only for `taskgraph.steps`.
     constant
         The objects that the code before the loop has made stay as they are.
+    caller
+        The objects only call functions of the program, as a compiled wrapper does.
+    kind
+        Says which other objects one refers to, and how it is saved and restored in place.
+    outside
+        The same for one that only a module leads to, and that would be pickled anywhere else.
     whole
         The objects are pickled with all that they refer to, and not compared: no two pickles of them are the same.
-    reduce
+    by_attributes
+        The attributes of an object restore it, although its class has ``__setstate__``.
+    restored
+        False: what an object leads to is restored, but not the object itself.
+    reduce, reduce_state
         ``reduce(obj)`` takes the place of a ``__reduce__`` that loses something. None: the object's own one serves.
-        It raises `CannotCopy`, with what to write instead, if no copy would be right.
+        It raises `CannotCopy`, with what to write instead, if no copy would be right. `reduce_state` counts only in
+        a snapshot, and not in a message or a result.
     refuse
         ``refuse(obj)`` returns what the object is and what to write instead, or None if it can be kept.
     lacks_position
         ``lacks_position(obj)`` returns why a loop cannot resume from the ``state_dict`` of this iterable, or None.
+    state_dict
+        ``state_dict(obj)`` returns what readers of a checkpoint get in place of its attributes.
+    numbers
+        How to read the data of a tensor or a table.
+    growth
+        ``growth(obj)`` returns how many bytes it gains in the next step, as a new optimizer does.
+    steps_only
+        `taskgraph.run` does without this declaration.
 
     Raises
     ------
@@ -58,19 +118,43 @@ def declare(
     """
     if not isinstance(classes, str) and (isinstance(classes, type) or not callable(classes)):
         raise UsageError(f"declare({classes!r:.60}): give the name of the class with its module: 'package.Class'")
-    if handle and constant:
-        raise UsageError(f"declare({classes!r:.60}): give handle=True or constant=True, not both")
-    adapter = (HANDLE if handle else Adapter(AS_IT_IS if constant else None))._replace(
-        reduce=None if reduce is None else lambda obj, _: reduce(obj),
+    kinds = {
+        "handle=True": handle and SCRATCH,
+        "constant=True": constant and AS_IT_IS,
+        "caller=True": caller and CALLER,
+    }
+    given = {name: one for name, one in (kinds | {"kind=": kind}).items() if isinstance(one, Kind)}
+    if kind is not None and "kind=" not in given:
+        raise UsageError(f"declare({classes!r:.60}): kind={kind!r:.60} is no object of a subclass of Kind: make one")
+    for both in ([*given], ["reduce=", "reduce_state="] * bool(reduce and reduce_state)):
+        if len(both) > 1:
+            raise UsageError(f"declare({classes!r:.60}): give {both[0]} or {both[1]}, not both")
+
+    def reduce_either(obj: object, is_state: bool) -> Reduced | None:
+        return reduce(obj) if reduce else reduce_state(obj) if reduce_state and is_state else None
+
+    adapter = Adapter(
+        next(iter(given.values()), None),
+        outside or (OPAQUE if numbers and not given else None),
+        reduce=reduce_either if reduce or reduce_state else None,
         refuse=refuse,
+        named_state=state_dict,
+        digest=numbers.checksum if numbers else None,
+        size=numbers.nbytes if numbers else None,
+        arrays=numbers.arrays if numbers else None,
+        growth=growth,
         lacks_position=lacks_position,
         is_whole=whole,
+        by_attributes=by_attributes,
+        is_constant=not restored,
+        is_given=handle or bool(kind and kind.is_given),
     )
-    add_rule(classes, adapter, steps_only=handle)
+    is_ours = sys._getframe(1).f_globals.get("__name__", "").startswith("taskgraph.")  # also if a pickle imports it
+    add_rule(classes, adapter, steps_only=handle or steps_only, is_ours=is_ours)
 
 
 def declare_package(
-    name: str, *, has_own_files: bool = False, shows_progress: bool = False, restores_in_place: bool = False
+    name: str, *, has_own_files: bool = False, shows_progress: bool | None = None, restores_in_place: bool = False
 ) -> None:
     """Say what is special about a package, or about one of its modules.
 
@@ -81,14 +165,15 @@ def declare_package(
     has_own_files
         The files that it opens, such as a cache, are neither inputs nor outputs of the program.
     shows_progress
-        Its generators only pass on their items, so they may stand between a loop and its steps.
+        Its generators only pass on their items, so they may stand between a loop and its steps. False makes an
+        exception within such a package.
     restores_in_place
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
     """
     if has_own_files:
         WITH_OWN_FILES.add(name)
-    if shows_progress:
-        libraries.bars.append(re.escape(name))
+    if shows_progress is not None:
+        libraries.bars[name] = shows_progress
     if restores_in_place:
         libraries.in_place.add(name)
 
@@ -112,6 +197,44 @@ def register_tracker(name: str, tracker: Tracker) -> None:
 def register_holding(name: str, holding: Holding) -> None:
     """Let the objects that a library holds for the program count as its variables. Checkpoints have `name`."""
     libraries.holdings[name] = holding
+
+
+def register_generators(name: str, generators: Generators) -> None:
+    """Save the global generators of random numbers of a library. Checkpoints have `name`."""
+    libraries.generators[name] = generators
+
+
+def register_arrays(
+    *,
+    shared_memory: Callable[[Iterable[Any]], SharedMemory] | None = None,
+    uses_devices: Callable[[], bool] | None = None,
+    fault: Callable[[BaseException], Cause | None] | None = None,
+) -> None:
+    """Say what holds for all arrays of a library.
+
+    Parameters
+    ----------
+    shared_memory
+        Is called for each pickle, with the arrays that the code before the loop makes too.
+    uses_devices
+        Returns whether this process computes on devices, which ranks cannot share.
+    fault
+        Returns what has failed, given an exception. None: the program, for all that the library knows.
+    """
+    libraries.shared_memory += [shared_memory] if shared_memory else []
+    libraries.uses_devices += [uses_devices] if uses_devices else []
+    libraries.faults += [fault] if fault else []
+
+
+def register_cursor(find: Callable[[Iterable[Any]], Cursor | None]) -> None:
+    """Let loops resume in the iterables of a library. `find` gets that of a loop, and returns None for any other."""
+    libraries.cursors.append(find)
+
+
+def lacks_position(iterable: object) -> str | None:
+    """Return what was declared as the reason why a loop cannot resume from the ``state_dict`` of an iterable."""
+    declared = adapter_of(type(iterable)).lacks_position
+    return None if declared is None else declared(iterable)
 
 
 def register_thread_generators(
@@ -154,6 +277,12 @@ def require(tested: str, obj: object, *names: str) -> None:
                 f"the adapter of taskgraph needs {cls.__name__}.{name}, which this version lacks: it was tested "
                 f"with {tested}"
             )
+
+
+def replace_function(name: str, make: Callable[[Any], Any]) -> None:
+    """Replace a function or a method of an imported library, given its full name, by ``make(original)``."""
+    patches.add(patches.When.IMPORT, name, make)
+    patches.apply(patches.When.IMPORT, {})
 
 
 def wrap(obj: object, name: str, wrapper: Callable[..., Any]) -> None:

@@ -23,6 +23,27 @@ def test_a_declared_handle_is_made_again_and_a_declared_copy_replaces_a_lossy_pi
     assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "1.8\n"
 
 
+def test_a_declared_kind_restores_an_object_in_place_and_keeps_what_it_shares(tmp_path):
+    source = """
+        class Mesh:
+            def __init__(self, points): self.points, self.moves, self.poll = points, 0, __import__("select").poll()
+        class MeshKind(tg.adapters.Kind):
+            levels = 1
+            def parts(self, mesh): return [(".points", mesh.points)]
+            def content(self, mesh): return mesh.points, mesh.moves
+            def fill(self, mesh, content): mesh.points, mesh.moves = content
+        tg.adapters.declare("__main__.Mesh", kind=MeshKind())
+        points = np.zeros(3)
+        mesh = Mesh(points)
+        for step in tg.steps(6):
+            stop_at(3, step)
+            mesh.points += 1
+            mesh.moves += 2
+        say(points.sum(), mesh.moves, mesh.points is points)
+    """
+    assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "18.0 12 True\n"
+
+
 def test_the_file_of_a_library_with_a_buffer_goes_back(tmp_path):
     source = """
         class Writer:
@@ -62,7 +83,12 @@ def test_an_adapter_says_what_it_cannot_do(tmp_path):
 
 @pytest.mark.parametrize(
     ("classes", "options", "text"),
-    [(dict, {"handle": True}, "give the name of the class"), ("a.B", {"handle": True, "constant": True}, "not both")],
+    [
+        (dict, {"handle": True}, "give the name of the class"),
+        ("a.B", {"handle": True, "constant": True}, "handle=True or constant=True, not both"),
+        ("a.B", {"reduce": tuple, "reduce_state": tuple}, "reduce= or reduce_state=, not both"),
+        ("a.B", {"kind": tg.adapters.Kind}, "is no object of a subclass of Kind"),
+    ],
 )
 def test_a_wrong_declaration_is_refused(classes, options, text):
     with pytest.raises(tg.UsageError, match=text):

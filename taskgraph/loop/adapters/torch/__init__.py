@@ -18,17 +18,33 @@ from taskgraph.loop.adapters.torch.tensors import (
     state_of_module,
     torch,
 )
-from taskgraph.loop.state import patches
-from taskgraph.loop.state.adapter import Adapter, adapt, adapt_for_steps, libraries
-from taskgraph.loop.state.kinds import HANDLE
-from taskgraph.loop.state.random_state import StatefulGenerator
+from taskgraph.loop.state.for_adapters import (
+    Numbers,
+    declare,
+    declare_package,
+    register_arrays,
+    register_cursor,
+    register_generators,
+    replace_function,
+)
+from taskgraph.loop.state.kind import Kind
 from taskgraph.loop.state.whole import reduce_by_attributes
 
 _MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta"), 2) | {"RMSprop": 1}
 """How many tensors an optimizer keeps for each parameter, apart from those that its options ask for."""
 
 
-class _Generator(StatefulGenerator):
+class _Generator(Kind):
+    levels = 2
+    has_attributes = False
+    has_hidden_state = True
+
+    def content(self, value: Any) -> Any:
+        return value.get_state()
+
+    def fill(self, value: Any, content: Any) -> None:
+        value.set_state(content)
+
     def hidden(self, value: Any) -> object:
         return value.get_state().numpy()
 
@@ -45,60 +61,57 @@ def _growth(optimizer: Any) -> int:
     )
 
 
-_TENSOR = Adapter(TensorKind(), digest=digest_of, size=size_of)
+_TENSOR = TensorKind()
 _WITH_WORKERS = (
     "an iterator with the worker processes of a DataLoader, which a restart would not find again: leave out "
     "persistent_workers=True, and get all its batches in one step, or use num_workers=0"
 )
 
-adapt(lambda cls: cls is torch.Tensor, _TENSOR._replace(arrays=arrays_of))
-adapt("torch.Tensor", _TENSOR)
-adapt("torch.Generator", Adapter(_Generator()))
-adapt("torch.utils.hooks.RemovableHandle", Adapter(is_constant=True))  # a checkpoint may have a wrong table
-adapt("torch.nn.Module", Adapter(named_state=state_of_module, by_attributes=True))
-adapt(
+declare(lambda cls: cls is torch.Tensor, kind=_TENSOR, numbers=Numbers(digest_of, size_of, arrays_of))
+declare("torch.Tensor", kind=_TENSOR, numbers=Numbers(digest_of, size_of))
+declare("torch.Generator", kind=_Generator())
+declare("torch.utils.hooks.RemovableHandle", restored=False)  # a checkpoint may have a wrong table
+declare("torch.nn.Module", state_dict=state_of_module, by_attributes=True)
+declare(
     "torch.optim.Optimizer",
-    Adapter(
-        reduce=lambda optimizer, _: reduce_by_attributes(optimizer),  # its own pickle leaves out its hooks
-        named_state=lambda optimizer: dict(torch.optim.Optimizer.state_dict(optimizer)),
-        growth=_growth,
-        by_attributes=True,
-    ),
+    reduce=reduce_by_attributes,  # its own pickle leaves out its hooks
+    state_dict=lambda optimizer: dict(torch.optim.Optimizer.state_dict(optimizer)),
+    growth=_growth,
+    by_attributes=True,
 )
-adapt(
+declare(
     "torch.utils.data.dataloader._SingleProcessDataLoaderIter",  # PyTorch refuses to pickle it
-    Adapter(reduce=lambda batches, _: (type(batches).__new__, (type(batches),), vars(batches))),
+    reduce=lambda batches: (type(batches).__new__, (type(batches),), vars(batches)),
 )
-adapt("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", Adapter(refuse=lambda _: _WITH_WORKERS))
+declare("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", refuse=lambda _: _WITH_WORKERS)
 
-adapt_for_steps(
-    "torch.nn.parallel.DistributedDataParallel",
-    Adapter(Replicated(), named_state=Replicated.named_state),
+declare(
+    "torch.nn.parallel.DistributedDataParallel", kind=Replicated(), state_dict=Replicated.named_state, steps_only=True
 )
-adapt_for_steps(
+declare(
     "torch.distributed.fsdp.FSDPModule",
-    Adapter(FullySharded(), refuse=FullySharded.refuse, named_state=state_of_module),
+    kind=FullySharded(),
+    refuse=FullySharded.refuse,
+    state_dict=state_of_module,
+    steps_only=True,
 )
-adapt_for_steps(
-    "torch.distributed.tensor.DTensor",  # its local tensor has a checksum and a size of its own
-    Adapter(DistributedTensor(), reduce=reduce_distributed, digest=lambda _: 0, size=lambda _: 0),
+declare(
+    "torch.distributed.tensor.DTensor",
+    kind=DistributedTensor(),
+    reduce=reduce_distributed,
+    numbers=Numbers(lambda _: 0, lambda _: 0),  # its local tensor has a checksum and a size of its own
+    steps_only=True,
 )
-adapt_for_steps("torch.distributed.device_mesh.DeviceMesh", HANDLE)
-adapt_for_steps("torch.distributed._composable_state._State", HANDLE)
-adapt_for_steps("torch.distributed.fsdp._fully_shard._fsdp_param_group.FSDPParamGroup", HANDLE)
-adapt_for_steps(lambda cls: cls is workers.Batches, Adapter(workers.BatchesKind(), reduce=workers.reduce_batches))
-adapt_for_steps("torch.Stream", HANDLE)
-adapt_for_steps("torch.Event", HANDLE)
-adapt_for_steps(
-    lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), HANDLE
-)
+declare("torch.distributed.device_mesh.DeviceMesh", handle=True)
+declare("torch.distributed._composable_state._State", handle=True)
+declare("torch.distributed.fsdp._fully_shard._fsdp_param_group.FSDPParamGroup", handle=True)
+declare(lambda cls: cls is workers.Batches, kind=workers.BatchesKind(), reduce=workers.reduce_batches, steps_only=True)
+declare("torch.Stream", handle=True)
+declare("torch.Event", handle=True)
+declare(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), handle=True)
 
-libraries.generators["torch"] = accelerators.DefaultGenerators()
-patches.add(patches.When.IMPORT, "torch.utils.data.DataLoader._get_iterator", workers.with_batches)
-patches.apply(patches.When.IMPORT, {})
-
-libraries.cursors.append(cursor.cursor_for)
-libraries.faults.append(accelerators.fault_in)
-libraries.uses_devices.append(accelerators.uses_devices)
-libraries.shared_memory.append(Storages)
-libraries.in_place.add("torch")
+declare_package("torch", restores_in_place=True)
+register_generators("torch", accelerators.DefaultGenerators())
+register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, fault=accelerators.fault_in)
+register_cursor(cursor.cursor_for)
+replace_function("torch.utils.data.DataLoader._get_iterator", workers.with_batches)

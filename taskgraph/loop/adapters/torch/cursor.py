@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import io
 import types
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from taskgraph.loop.adapters.torch.loader_parts import (
-    Found,
-    hidden_states,
-    parts_within,
-    plain_attributes,
-    set_hidden_states,
-    signatures,
-)
-from taskgraph.loop.adapters.torch.tensors import torch
-from taskgraph.loop.adapters.torch.workers import Batches, say_reloading
-from taskgraph.loop.state.attributes import attributes_of, set_attributes
-from taskgraph.loop.state.iterators import ITERATOR, is_of_python
+import numpy as np
+
+from taskgraph.loop.adapters.torch.tensors import size_of, torch
+from taskgraph.loop.adapters.torch.workers import Batches, checksum_of_batch, say_reloading
 from taskgraph.loop.state.kind import Kind, Parts
 from taskgraph.loop.state.origin import is_of_program
-from taskgraph.loop.state.pickling import NO_TASK, StatePickler, StateUnpickler
+from taskgraph.loop.state.sources import SourceParts, innermost
 
+_MOST_BYTES = 16 << 20
 _DataLoader: Any = torch.utils.data.DataLoader
 _InProcess: Any = torch.utils.data.dataloader._SingleProcessDataLoaderIter
 
@@ -43,57 +35,38 @@ class _InProcessKind(Kind):
 
 
 class LoaderCursor:
-    """The `Cursor` of a loop over loaders.
-
-    The code before the loop makes the loaders again. Of their objects the cursor saves generators of random numbers,
-    and attributes that are numbers or strings. If anything else has changed, the loop has to load its batches again.
-    """
+    """The `Cursor` of a loop over loaders. If these change what it does not save, the loop loads its batches again."""
 
     def __init__(self, source: Iterable[Any]) -> None:
-        self._found: Found = parts_within(source, {_InProcess: _InProcessKind()})
-        self._paths = {id(one): path for path, (one, _) in self._found.items()}
-        self._signatures = signatures(self._found)
-        self._why = next(filter(None, map(_why_reloaded, _innermost(source))), None)
+        self._parts = SourceParts(source, {_InProcess: _InProcessKind()})
+        self._signatures = self._parts.signatures(_checksum_if_short)
+        self._why = next(filter(None, map(_why_reloaded, innermost(source))), None)
 
     def place(self, items: Iterator[Any]) -> bytes:
         """Return the pickle of the iterator, or why there is none."""
-        now = signatures(self._found)
+        now = self._parts.signatures(_checksum_if_short)
         changed = [path for path in now if now[path] != self._signatures[path]]
         if why := self._why or (changed and f"it changes its {changed[0].rpartition('.')[2]} as it loads them"):
             return why.encode()
-        stream = io.BytesIO()
         try:
-            state = items, hidden_states(self._found), plain_attributes(self._found)
-            StatePickler(stream, self._paths, NO_TASK, None).dump(state)
+            return self._parts.dump(items)
         except Exception as error:
             return f"its sampler cannot be saved: {error}".encode()
-        return stream.getvalue()
 
     def resume(self, step: int, place: bytes) -> Iterator[Any] | None:
         """Return the iterator at its place. None: it was not saved."""
-        if not place.startswith(b"\x80"):  # as each pickle does
-            say_reloading(step, place.decode())
-            return None
-        known = {path: one for path, (one, _) in self._found.items()}
-        unpickler = StateUnpickler((place, ()), known)
-        items, states, attributes = unpickler.load()
-        for path in attributes.keys() & known.keys():
-            now = attributes_of(known[path])
-            set_attributes(known[path], now, now | attributes[path])
-        set_hidden_states(self._found, states)
-        for iterator, index in unpickler.iterators:
-            iterator.__setstate__(index)
-        return items  # type: ignore[no-any-return]
+        if place.startswith(b"\x80"):  # as each pickle does
+            return self._parts.load(place)
+        say_reloading(step, place.decode())
+        return None
 
 
-def _innermost(source: object) -> Iterator[Any]:
-    """Yield the source of a loop, or the iterators within an iterator of Python, such as a `zip`."""
-    if not is_of_python(source):
-        yield source
-        return
-    for _, part in ITERATOR.parts(source):
-        if hasattr(type(part), "__next__"):
-            yield from _innermost(part)
+def _checksum_if_short(value: object) -> int | None:
+    if isinstance(value, torch.Tensor):
+        is_short = value.is_cpu and size_of(value) <= _MOST_BYTES
+    else:
+        is_short = type(value) is np.ndarray and value.nbytes <= _MOST_BYTES
+    return checksum_of_batch(value) if is_short else None
 
 
 def _why_reloaded(one: Any) -> str | None:
@@ -118,5 +91,5 @@ def _is_ordinary(one: Any) -> bool:
 
 def cursor_for(source: Iterable[Any]) -> LoaderCursor | None:
     """Return a cursor if a source consists of nothing but PyTorch's loaders."""
-    inner = list(_innermost(source))
+    inner = list(innermost(source))
     return LoaderCursor(source) if inner and all(map(_is_ordinary, inner)) else None

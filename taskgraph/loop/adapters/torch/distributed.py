@@ -8,9 +8,9 @@ from typing import Any
 
 from taskgraph.backends.checkpoint_values import ranges_of
 from taskgraph.loop.adapters.torch.tensors import TensorKind, state_of_module, torch
-from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, mark_as_scratch
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
 from taskgraph.loop.state.kind import Kind, Parts, Reduced, Shard
+from taskgraph.loop.state.register import scratch
 
 
 class Replicated(Kind):
@@ -36,8 +36,7 @@ class FullySharded(Kind):
     def parts(self, value: Any) -> Parts:
         """Return the attributes, and FSDP's groups of parameters: hooks that the first step registers refer to them."""
         for table in (getattr(one, name) for one in value.modules() for name in _HOOKS_OF_FSDP):
-            if id(table) not in SCRATCH_OBJECTS:
-                mark_as_scratch(table)
+            scratch(table)
         groups = {f"parameters of FSDP {at}": one for at, one in enumerate(_groups_of(value))}
         return named(self.content(value) | groups)
 
@@ -117,7 +116,7 @@ def _place(shape: tuple[int, ...], placements: tuple[Any, ...], mesh: Any) -> tu
     return [ranges_of(one.tolist()) for one in indices], ranges_of(mesh.mesh[tuple(along)].reshape(-1).tolist())
 
 
-def reduce_distributed(tensor: Any, is_state: bool) -> Reduced | None:
+def reduce_distributed(tensor: Any) -> Reduced | None:
     """Return how to make a `DTensor` again. PyTorch's own pickle has hashes that only this process understands."""
     if not tensor.is_leaf:
         return None

@@ -25,7 +25,7 @@ from taskgraph.loop.adapters.torch.storages import (
     on_device,
     view_of,
 )
-from taskgraph.loop.state.devices import AllocationOf, SavedAllocations, itself
+from taskgraph.loop.state.devices import AllocationOf, SavedAllocations
 from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kind import DevicePlace, Hooks, Kind, Memory, Parts, Reduced
 from taskgraph.loop.state.packed import LARGE, ArrayContent
@@ -176,10 +176,8 @@ class Storages:
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
         """Return how to make a tensor or an array again. A result or a message needs no hooks."""
-        if type(value) is AllocationOf and (saved := self._on_devices.stand_in(value.array)):
-            return itself, (saved,)
         if not isinstance(value, torch.Tensor):
-            return self._reduce(value)
+            return self._on_devices.reduce(value) or self._reduce(value)
         if id(value) in self._own:
             data = bytes_of(value.untyped_storage())
             return _memory, (ArrayContent(data) if is_state and data.nbytes >= LARGE else data.copy(),)

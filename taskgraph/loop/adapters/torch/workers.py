@@ -17,23 +17,19 @@ import random
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+import types
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
-from taskgraph.loop.adapters.torch.loader_parts import (
-    Found,
-    checksum_of_batch,
-    hidden_states,
-    parts_within,
-    set_hidden_states,
-)
-from taskgraph.loop.adapters.torch.tensors import torch
-from taskgraph.loop.state.iterators import ITERATOR
+from taskgraph.loop.adapters.torch.tensors import digest_of, torch
+from taskgraph.loop.state.attributes import attributes_of
+from taskgraph.loop.state.digest import checksum
 from taskgraph.loop.state.kind import Kind, Parts, Reduced
+from taskgraph.loop.state.sources import SourceParts
 
 log = logging.getLogger(__name__)
 
@@ -47,30 +43,47 @@ def say_reloading(count: int, why: str) -> None:
         print(f"taskgraph: a DataLoader loads {count} batches again, because {why}", file=sys.stderr, flush=True)
 
 
+def checksum_of_batch(batch: object) -> int:
+    """Return a checksum of the numbers and strings in a batch."""
+    return checksum(list(_leaves(batch, 8)))
+
+
+def _leaves(value: Any, levels: int) -> Iterator[object]:
+    if isinstance(value, torch.Tensor):
+        yield tuple(value.values().shape) if value.is_nested else digest_of(value)
+    elif isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        yield checksum(value)
+    elif isinstance(value, int | float | str | bytes | np.generic):
+        yield value
+    elif levels and not isinstance(value, type | types.ModuleType):
+        items = value if isinstance(value, Mapping | list | tuple) else attributes_of(value)
+        for one in items.values() if isinstance(items, Mapping) else items:
+            yield from _leaves(one, levels - 1)
+
+
 class _InWorker:
     """The `worker_init_fn` and the `collate_fn` of the workers, around those of the program."""
 
     def __init__(self, loader: Any, states: list[bytes | None]) -> None:
         self._init, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
-        self._generators: Found = {}
+        self._generators = SourceParts(None)
 
     def init(self, worker: int) -> None:
         _leave_signals_to_rank()
         if self._init is not None:
             self._init(worker)
-        found = parts_within((torch.utils.data.get_worker_info().dataset, self._collate))
-        self._generators = {path: one for path, one in found.items() if one[1] is not ITERATOR}
+        self._generators = SourceParts((torch.utils.data.get_worker_info().dataset, self._collate), iterators=False)
         if (state := self._states[worker]) is not None:
             of_python, of_numpy, of_torch, others = pickle.loads(state)
             random.setstate(of_python)
             np.random.set_state(of_numpy)
             torch.set_rng_state(torch.from_numpy(of_torch))
-            set_hidden_states(self._generators, others)
+            self._generators.set_hidden_states(others)
 
     def collate(self, samples: Any) -> tuple[Any, int, bytes, int]:
         batch = self._collate(samples)
         states = random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state().numpy()
-        state = pickle.dumps((*states, hidden_states(self._generators)))
+        state = pickle.dumps((*states, self._generators.hidden_states()))
         return batch, torch.utils.data.get_worker_info().id, state, checksum_of_batch(batch)
 
 
@@ -312,7 +325,7 @@ class BatchesKind(Kind):
         value.restore(content)
 
 
-def reduce_batches(batches: Batches, is_state: bool) -> Reduced:
+def reduce_batches(batches: Batches) -> Reduced:
     """Return how to make `Batches` again."""
     return _batches_of, (batches.loader,), batches.progress, None, None, Batches.restore
 

@@ -1,0 +1,29 @@
+"""For a library with arrays of its own: their views, their shards, and their memory on devices."""
+
+from taskgraph.backends.checkpoint_values import ranges_of
+from taskgraph.loop.state.adapter import Cause, SharedMemory
+from taskgraph.loop.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
+from taskgraph.loop.state.for_adapters import register_arrays
+from taskgraph.loop.state.kind import DevicePlace, Hooks, Memory, Shard
+from taskgraph.loop.state.packed import LARGE, ArrayContent
+from taskgraph.loop.state.views import address_of, base_of
+
+__all__ = [
+    "LARGE",
+    "AllocationOf",
+    "ArrayContent",
+    "Cause",
+    "DeviceAllocation",
+    "DevicePlace",
+    "Hooks",
+    "Memory",
+    "Readable",
+    "RestoredAllocation",
+    "SavedAllocations",
+    "Shard",
+    "SharedMemory",
+    "address_of",
+    "base_of",
+    "ranges_of",
+    "register_arrays",
+]

@@ -1,0 +1,13 @@
+"""For a library that loads the items of a loop: a resume goes on at the saved item, and loads none again."""
+
+from taskgraph.loop.state.adapter import Cursor
+from taskgraph.loop.state.for_adapters import lacks_position, register_cursor
+from taskgraph.loop.state.sources import SourceParts, innermost
+
+__all__ = [
+    "Cursor",
+    "SourceParts",
+    "innermost",
+    "lacks_position",
+    "register_cursor",
+]
