@@ -38,7 +38,8 @@ from taskgraph.runtime.checkpoints.check import Sample
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
-_MANY = 10
+_MANY, _MUCH = 10, 256 << 20
+"""So many runs of one loop get a warning, or two whose copies have so many bytes."""
 _EACH_A_COPY = (
     "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
     "If a loop lies around it, let that iterate over tg.steps too"
@@ -246,8 +247,9 @@ class Loop:
         return nbytes
 
     def _warn_of_many(self) -> None:
-        runs = sum(one is not None and one.loop == self._name for one in self._session.marks[-10 * _MANY :])
-        if runs >= _MANY and self._session.meetings.rank == 0:
+        runs = [one for one in self._session.marks[-10 * _MANY :] if one is not None and one.loop == self._name]
+        is_much = len(runs) > 1 and sum(one.state.nbytes for one in runs) >= _MUCH
+        if (len(runs) >= _MANY or is_much) and self._session.meetings.rank == 0:
             self._session.warn_once(self._name, _EACH_A_COPY.format(line=self._line))
 
     def _resume(self, mark: Mark) -> Iterator[Any] | None:

@@ -3,6 +3,8 @@
 import re
 import textwrap
 
+import pytest
+
 from taskgraph.loop.state.by_name import _may_be_read
 from taskgraph.loop.steps.stride import PLAIN_S, Stride
 from tests.scripts import run, write
@@ -75,3 +77,19 @@ def test_the_registry_of_a_library_is_not_read_because_an_import_names_it(tmp_pa
     """
     done = run(write(tmp_path, source), ranks=1)
     assert done.status == 0 and "step 1" in done.stdout, done
+
+
+@pytest.mark.parametrize(
+    ("epochs", "runs", "mebibytes", "is_told"),
+    [("range", 11, 0, True), ("range", 3, 130, True), ("range", 3, 1, False), ("tg.steps", 11, 0, False)],
+)
+def test_a_job_says_so_if_ended_loops_would_fill_the_memory(tmp_path, epochs, runs, mebibytes, is_told):
+    source = f"""
+        weights = np.ones({mebibytes} << 17)
+        for epoch in {epochs}({runs}):
+            for batch in tg.steps(1):
+                weights[:1] += 1
+    """
+    done = run(write(tmp_path, source), ranks=None)
+    assert done.status == 0, done
+    assert ("let that iterate over tg.steps too" in done.stderr) == is_told, done
