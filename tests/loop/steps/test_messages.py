@@ -50,6 +50,7 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
         (tmp_path / "kill").touch()
         job.wait_for_line("launching it again", LIMIT_S)
         assert [one["state"] for one in json.loads(ask("status", "--json", name))] == ["relaunching"]
+        assert "none before this relaunch" in ask("top", "--once", name)
         (tmp_path / "go").touch()
         job.wait_for_line("goes on at step", LIMIT_S)
         time.sleep(0.5)
