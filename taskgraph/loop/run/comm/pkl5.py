@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from taskgraph._native.comm import NativeComm
@@ -20,8 +21,10 @@ _MODULE = "mpi4py.util.pkl5"
 
 def adapt_pkl5() -> None:
     """Let ``pkl5.Intracomm(comm)`` return `comm`, and the functions of the module take `comm` and its requests."""
-    pkl5: Any = sys.modules.get(_MODULE)
-    if not hasattr(pkl5, "Intracomm"):
+    if "mpi4py.MPI" not in sys.modules:
+        return
+    pkl5: Any = import_module(_MODULE)  # the program may import it only within a step
+    if not hasattr(pkl5, "Intracomm"):  # it is being imported
         return
     patches.wrap(When.JOB, f"{_MODULE}.Comm", partial(_making, (pkl5.Comm, pkl5.Intracomm)), "__new__")
     for name in ("waitall", "testall"):
