@@ -2,7 +2,7 @@
 
 python benchmarks/scale.py [sidecars] [lost-host] [quiet] [store] [handover] [tasks] [RANKSxRANKS_PER_HOST ...]
 
-sidecars   What the start, a checkpoint and a lost host cost a real etcd with TLS, at two sizes (256x32, 1024x32).
+sidecars   What the start, a checkpoint and a lost host cost a real etcd with TLS, at two sizes (1024x32, 4096x32).
            The sidecars of all ranks and keepers are real, and threads of one process. Their snapshots are made up.
 lost-host  The CPU time of one rank for a lost host, at 16000x128, on a made-up layout.
 quiet      The CPU time and the wake-ups of all other threads of a rank in a real job, and the modules that it loads.
@@ -157,7 +157,8 @@ class Crowd:
         self.root.claim(ATTEMPT)
         for host in self.memory:
             self.add(host, None, self.connect(is_early=True), [HostLease(host, Process.current(), LONG_S)])
-        self.wait_until(lambda: len(self.root.read(etcd_keys.HOSTS)) == len(self.memory))
+        for host in self.memory:  # polls for all of them would count among the bytes
+            self.wait_until(functools.partial(self.root.read, etcd_keys.host_key(host)))
         self.root.write({**etcd_keys.begin_generation(self.decision).entries, etcd_keys.STARTED: ATTEMPT.encode()})
         view, began = self.root.view(), time.monotonic()
         for rank, host in self.decision.host_of.items():
@@ -219,7 +220,7 @@ def crowd(ranks, per_host):
 
 def sidecars(shapes=()):
     figures = {}
-    for shape in shapes or ("256x32", "1024x32"):
+    for shape in shapes or ("1024x32", "4096x32"):
         command = [sys.executable, __file__, "--crowd", *shape.split("x")]
         done = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT_S)
         if done.returncode:
