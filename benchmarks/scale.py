@@ -16,7 +16,6 @@ import contextlib
 import functools
 import http.client
 import json
-import logging
 import os
 import resource
 import subprocess
@@ -192,7 +191,7 @@ class Crowd:
 
 
 def crowd(ranks, per_host):
-    """Print the costs of one size as JSON. This process ends without waiting for its threads."""
+    """Print the costs of one size as JSON, and exit before etcd does: sidecars that miss it leave no time to others."""
     from taskgraph.backends import etcd_server
     from taskgraph.protocol.decision import Decision
     from taskgraph.runtime.sidecar import recovery, sidecar
@@ -201,28 +200,24 @@ def crowd(ranks, per_host):
     sys.setswitchinterval(1.0)  # each thread that waits for the GIL wakes this often
     threading.stack_size(512 << 10)
     with (
-        tempfile.TemporaryDirectory() as directory,
         mock.patch.object(recovery, "read_inventory", lambda memory: memory.snapshots),
         mock.patch.multiple(sidecar, POLL_S=LONG_S, JUMP_S=2 * LONG_S),  # idle threads would fill a core
         mock.patch.object(Decision, "decode", functools.cache(Decision.decode)),  # one copy for all threads
     ):
-        server = etcd_server.start(Path(directory, "etcd"), 60.0, addresses=["127.0.0.2"], ends_with_parent=True)
-        try:
-            job = Crowd(server, first_decision(ranks, per_host))
-            figures = {phase.__name__: job.cost(phase) for phase in (job.start, job.checkpoint, job.lost_host)}
-            figures |= {name: job.counters()[name] for name in ("etcd_memory", "etcd_descriptors")}
-        finally:
-            logging.disable()  # each sidecar would tell that etcd is gone
-            server.stop()
-    print(json.dumps(figures), flush=True)
-    os._exit(0)
+        server = etcd_server.start(Path("etcd").resolve(), 60.0, addresses=["127.0.0.2"], ends_with_parent=True)
+        job = Crowd(server, first_decision(ranks, per_host))
+        figures = {phase.__name__: job.cost(phase) for phase in (job.start, job.checkpoint, job.lost_host)}
+        figures |= {name: job.counters()[name] for name in ("etcd_memory", "etcd_descriptors")}
+        print(json.dumps(figures), flush=True)
+        os._exit(0)
 
 
 def sidecars(shapes=()):
     figures = {}
     for shape in shapes or ("1024x32", "4096x32"):
         command = [sys.executable, __file__, "--crowd", *shape.split("x")]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT_S)
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home:
+            done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=4 * LIMIT_S)
         if done.returncode:
             sys.exit(f"the sidecars of {shape} have failed:\n{done.stdout}{done.stderr}")
         figures[shape] = json.loads(done.stdout.splitlines()[-1])
