@@ -329,7 +329,7 @@ class Runner:
 
     def _puts_off(self) -> bool:
         """Put the boundary off while the task gets the memory for its snapshot. Return False if it cannot wait."""
-        is_urgent = self._scheduler.is_always_due or self._ctx.messenger.needs_boundary()
+        is_urgent = self._scheduler.is_always_due or self._scheduler.is_urgent or self._ctx.messenger.needs_boundary()
         if is_urgent or time.monotonic() - self._step_began >= large_state.LONG_STEP_S:
             return False
         self._scheduler.put_off()

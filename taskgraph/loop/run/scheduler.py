@@ -73,6 +73,8 @@ class Notice(IntEnum):
     """The next boundary shall come soon, for a checkpoint. To the leader."""
     PUT_OFF = 6
     """A task will not stop, since the memory for its snapshot is not there yet. To the leader."""
+    URGENT = 7
+    """No task may put this boundary off: a checkpoint waits for it. From the parent, before a probe."""
 
 
 class Runnable(Protocol):
@@ -130,6 +132,8 @@ class Scheduler:
         Whether a boundary is due before every step.
     is_timed
         Whether boundaries come from time to time. If not, only a checkpoint asks for one.
+    is_urgent
+        Whether a checkpoint waits for the next boundary.
     has_warm_slot
         Whether the state that was taken last is large, and has found its memory.
     directory
@@ -154,6 +158,7 @@ class Scheduler:
         self._loss_limit: LossLimit | None = None
         self._stopped_at: float | None = None
         self._stops_ahead, self._is_put_off = True, False
+        self.is_urgent = False
         self._boundaries = 0
         self._limits = StepLimits()
         self._allowance = NEAR_STEPS
@@ -201,7 +206,7 @@ class Scheduler:
         self._num_reports = 0
         self._note_boundary()
         self._began = time.monotonic()
-        self._was_boundary_wanted = False
+        self._was_boundary_wanted = self.is_urgent = False
         # How far the tasks had to go on for the last boundary tells how far they are apart.
         self._allow(self._allowance // 2)
         self._limits.clear()
@@ -405,7 +410,7 @@ class Scheduler:
         if self.interrupt.is_active:
             self._go_on_after_interrupt(task)
         if not self._was_boundary_wanted and self._messenger.needs_boundary():
-            self._was_boundary_wanted = True
+            self._was_boundary_wanted = self.is_urgent = True
             if self._index:
                 self._tell(0, Notice.BOUNDARY_WANTED, b"")
             else:
@@ -523,6 +528,8 @@ class Scheduler:
         unread = {task.id: task.mailbox.num_unread for task in self._tasks.values() if probe.drains}
         if self._limits.follow(probe, steps, unread):
             self._let_go_on()
+        if self.is_urgent:
+            self._tell_all(Notice.URGENT, b"")
         self._tell_all(Notice.PROBE, probe.encode())
 
     def _let_go_on(self) -> None:
@@ -663,7 +670,9 @@ class Scheduler:
                     self._num_reports += 1
                     self._reports += json.loads(message.value)
                 case Notice.BOUNDARY_WANTED:
-                    self._due = 0.0
+                    self._due, self.is_urgent = 0.0, True
+                case Notice.URGENT:
+                    self.is_urgent = True
                 case Notice.PUT_OFF:
                     self._is_put_off = True
         if self._is_probe_wanted and self._detector.probe is None and self._verdict is None:
