@@ -1,4 +1,7 @@
-"""CuPy: arrays with their views. The generators of `cupy.random` cannot be read, and the job says so."""
+"""CuPy: arrays with their views. The generators of `cupy.random` cannot be read, and the job says so.
+
+Tested with a stand-in that has its interface, and with no version of CuPy itself: `make gpu-test` does that.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from taskgraph.loop.state.attributes import attributes_of
-from taskgraph.loop.state.for_adapters import declare
+from taskgraph.loop.state.for_adapters import declare, require
 from taskgraph.loop.state.origin import imported
 
 _CACHES = "_mhash", "_assumptions"
@@ -28,4 +28,5 @@ def _expression(cls: Any, attributes: Mapping[str, object]) -> object:
     return expression
 
 
+require("SymPy 1.14", imported("sympy.Basic"), "_args")
 declare("sympy.Basic", reduce=_reduce)

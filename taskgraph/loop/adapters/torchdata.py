@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
-from taskgraph.loop.state.for_adapters import declare, lacks_position
+from taskgraph.loop.state.for_adapters import declare, lacks_position, require
 from taskgraph.loop.state.kind import Kind, Parts
 
 _WITHOUT_ITERATOR = {"_iterator": None, "_initial_iter_for_state_dict": False}
@@ -23,6 +23,7 @@ class _Loader(Kind):
         return named(self.content(value))
 
     def content(self, value: Any) -> Any:
+        require("torchdata 0.11", value, *_WITHOUT_ITERATOR)
         return attributes_of(value) | ({} if value.persistent_workers else _WITHOUT_ITERATOR)
 
     def fill(self, value: Any, content: Any) -> None:

@@ -264,3 +264,11 @@ def test_a_loader_of_torchdata_goes_on_with_the_same_augmentations(tmp_path, wor
     """
     done = survives(tmp_path, DATA + loop, "step 1, step 5", env={"TMPDIR": str(tmp_path)})
     assert ("again, because" in done.stderr) == bool(workers)
+
+
+def test_a_version_of_pytorch_with_other_methods_keeps_its_own_iterator(monkeypatch):
+    load_adapters()
+    workers = sys.modules["taskgraph.loop.adapters.torch.workers"]
+    assert workers.with_batches(iter) is not iter
+    monkeypatch.delattr(workers.Batches.__base__, "_shutdown_workers")
+    assert workers.with_batches(iter) is iter

@@ -33,6 +33,8 @@ from taskgraph.loop.state.sources import SourceParts
 
 log = logging.getLogger(__name__)
 
+_METHODS = "_reset", "_next_index", "_next_data", "_shutdown_workers"
+"""What `Batches` needs of PyTorch's iterator."""
 _LONGEST_LOG = 16 << 20
 """The indices of an epoch are kept up to so many bytes. A sampler may have no end."""
 
@@ -291,7 +293,12 @@ def _unpickled(pickles: bytearray) -> Iterator[Any]:
 
 
 def with_batches(original: Any) -> Any:
-    """Return a replacement of `DataLoader._get_iterator`. Batches out of order, and DataPipes, stay PyTorch's."""
+    """Return a replacement of `DataLoader._get_iterator`. Batches out of order, and DataPipes, stay PyTorch's.
+
+    So do all in a version that lacks one of `_METHODS`. A loop then loads its batches again, or is refused.
+    """
+    if not all(hasattr(Batches.__base__, name) for name in _METHODS):
+        return original
 
     def get_iterator(loader: Any) -> Any:
         is_pipe = isinstance(loader.dataset, torch.utils.data.IterDataPipe | torch.utils.data.MapDataPipe)
