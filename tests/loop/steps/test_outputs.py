@@ -62,7 +62,8 @@ def resumed(script, **options):
 
 @pytest.mark.soak_except(0, 1)
 @pytest.mark.parametrize(
-    ("is_preloaded", "seeds"), [(True, (0, 6)), (False, (10, 14)), (True, (100, 300)), (False, (300, 400))]
+    ("is_preloaded", "seeds"),
+    [(True, (0, 6)), (False, (10, 14)), *((first < 300, (first, first + 50)) for first in range(100, 400, 50))],
 )
 def test_random_changes_with_kills_end_with_the_tree_of_an_undisturbed_run(tmp_path, is_preloaded, seeds):
     command = [sys.executable, Path(__file__).parents[2] / "programs/random_files.py", *map(str, seeds)]
