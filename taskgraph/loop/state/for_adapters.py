@@ -29,7 +29,7 @@ from taskgraph.loop.state.adapter import (
 from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
-from taskgraph.loop.state.origin import WITH_OWN_FILES
+from taskgraph.loop.state.origin import WITH_OWN_FILES, imported
 from taskgraph.loop.state.register import register
 
 
@@ -165,8 +165,8 @@ def declare_package(
     has_own_files
         The files that it opens, such as a cache, are neither inputs nor outputs of the program.
     shows_progress
-        Its generators only pass on their items, so they may stand between a loop and its steps. False makes an
-        exception within such a package.
+        Its generators only pass on their items, so they may stand between a loop and its steps. False says that
+        this does not hold for one module of such a package.
     restores_in_place
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
     """
@@ -281,6 +281,8 @@ def require(tested: str, obj: object, *names: str) -> None:
 
 def replace_function(name: str, make: Callable[[Any], Any]) -> None:
     """Replace a function or a method of an imported library, given its full name, by ``make(original)``."""
+    if imported(name) is None:
+        raise UsageError(f"replace_function({name!r}): there is none: import its module first, or correct the name")
     patches.add(patches.When.IMPORT, name, make)
     patches.apply(patches.When.IMPORT, {})
 

@@ -93,3 +93,9 @@ def test_an_adapter_says_what_it_cannot_do(tmp_path):
 def test_a_wrong_declaration_is_refused(classes, options, text):
     with pytest.raises(tg.UsageError, match=text):
         tg.adapters.declare(classes, **options)
+
+
+@pytest.mark.parametrize("name", ["not_imported.solve", "os.path.jion"])
+def test_a_function_that_cannot_be_found_is_not_replaced_in_silence(name):
+    with pytest.raises(tg.UsageError, match="import its module first, or correct the name"):
+        tg.adapters.replace_function(name, lambda original: original)
