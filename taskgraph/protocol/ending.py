@@ -88,6 +88,11 @@ def without_result(rank: Rank) -> Ending:
     return Ending(status=1, message=message, lost=True)
 
 
+def status_for_launcher(status: int, *, is_supervised: bool) -> int:
+    """Return the status with which a rank exits. A supervisor knows of a stop, which a launcher calls a failure."""
+    return 0 if status == STOPPED_EARLY and is_supervised else status
+
+
 def status_of_dead(listed: bool, ending: Ending | None) -> int | None:
     """Return the exit status of a live rank that was declared dead, or None while it has to stay.
 

@@ -33,7 +33,7 @@ from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import SidecarId
 from taskgraph.protocol import keeper_phases
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, status_for_launcher
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.keeper_phases import Fact, KeeperAction, KeeperPhase
 from taskgraph.protocol.relaunch import HostFailure
@@ -285,11 +285,12 @@ class Keeper:
         """Make the ranks exit with the status of the job. ``mpirun --with-ft ulfm`` returns 0 if they are killed."""
         assert self._ending is not None
         dead = () if self._sidecar is None else self._sidecar.tombstones
+        status = status_for_launcher(self._ending.status, is_supervised=self._spec.supervised is not None)
         living = self._host.living()
         for entry in self._host.roster:
             if entry.process in living and self._spec.ranks[entry.index] not in dead:
                 self._host.note_files(entry.process)
-                demand_exit(entry.process.pid, self._ending.status)
+                demand_exit(entry.process.pid, status)
         until = time.monotonic() + _EXIT_S
         while self._host.living() and time.monotonic() < until:
             self._host.wait(until - time.monotonic())

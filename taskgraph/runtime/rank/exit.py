@@ -21,7 +21,7 @@ from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
 from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.protocol.ending import status_for_launcher
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
 from taskgraph.runtime.host.supervised import SupervisedAttempt
@@ -166,8 +166,9 @@ class _Exit:
         if self.without_mpi:
             flush_files()
             time.sleep(READ_S)
-            if self.status == STOPPED_EARLY and from_environment("supervised", os.environ):
-                _exit_at_once(0)  # the supervisor knows of the stop, which a launcher would report as a failure
+            is_supervised = bool(from_environment("supervised", os.environ))
+            if self.status:  # the supervisor has been told
+                _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
             exit_now(status)
         finalize_if_asked()
 

@@ -73,6 +73,15 @@ def test_a_single_process_gives_up_a_step_that_outlasts_the_timeout(tmp_path):
     assert run(script, ranks=None, checkpoint="saved").stdout == "[10. 10. 10.]\n"
 
 
+def test_ranks_that_their_keeper_ends_at_a_stop_draw_no_complaint_of_the_launcher(tmp_path):
+    with start(write(tmp_path, STOPPABLE), checkpoint="saved", stop_timeout_s=1, abort_grace_s=0.2) as job:
+        job.wait_for_line("^waits", LIMIT_S)
+        job.kill(signal.SIGUSR1)
+        done = job.finish(LIMIT_S)
+    assert done.status == 75, done
+    assert all(line.startswith("taskgraph: ") for line in done.stderr.splitlines()), done
+
+
 @pytest.mark.soak
 def test_another_input_deck_is_refused(tmp_path):
     script = write(tmp_path, STOPPABLE.replace("= 1.0", "= float(np.loadtxt('deck'))"))
