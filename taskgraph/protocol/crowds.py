@@ -18,14 +18,19 @@ def turn_s(rank: Rank) -> float:
     return rank / CONNECTS_PER_S
 
 
+def spread_s(ranks: int) -> float:
+    """Return how long an event may take to reach all ranks, in seconds."""
+    return ranks / RANKS_PER_S
+
+
 def operation_s(ranks: int, lease_s: float) -> float:
     """Return the time limit for one call of a sidecar, in seconds. The sidecar tries again.
 
     A long lease is the user's word that etcd may be slow. Sidecars that gave up early would slow it down further.
     """
-    return max(2.0, ranks / RANKS_PER_S, lease_s / 3)
+    return max(2.0, spread_s(ranks), lease_s / 3)
 
 
 def lease_s(configured_s: float, ranks: int) -> float:
     """Return the time of a lease, in seconds. It is renewed after a third, and the rest is enough for a slow call."""
-    return max(configured_s, 1.5 * ranks / RANKS_PER_S)
+    return max(configured_s, 1.5 * spread_s(ranks))

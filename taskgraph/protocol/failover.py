@@ -28,7 +28,7 @@ from typing import TypeAlias
 
 from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
-from taskgraph.protocol import etcd_keys
+from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import ALONE_S, Ending, status_of_dead
@@ -304,7 +304,7 @@ def _poisoned_ending(work: RunningCode, deaths: list[Tombstone]) -> Ending:
 
 
 STAGGER_S = 0.05
-"""Each sidecar in the order waits this much longer than the one before it, in seconds."""
+"""Each sidecar in the order waits at least this much longer than the one before it, in seconds."""
 DECIDERS = 8
 """So many positions in that order get the inventories. If all did, a failure would cost hosts times ranks events."""
 _BLIND_STAGGERS = 10
@@ -659,8 +659,10 @@ class Failover:
     def _stagger(self, work: DelayedWork, position: int, actions: list[FailoverAction]) -> None:
         if position == 0:
             self._do(work, actions)
-        else:
-            actions.append(Wait(STAGGER_S * position, work))
+            return
+        assert self._newest is not None
+        # In a large job the news that the work is done takes its time, and all whose turn came first would repeat it.
+        actions.append(Wait(max(STAGGER_S, crowds.spread_s(len(self._newest.live)) / DECIDERS) * position, work))
 
     def delay_passed(self, work: DelayedWork) -> FailoverActions:
         """Do the work of a `Wait` whose delay has passed, unless another sidecar has done it."""

@@ -15,8 +15,8 @@ from taskgraph.ids import SidecarId
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.etcd_keys import Decided, RankDead, StopRequested
-from taskgraph.protocol.failover import DECIDERS, Failover, FenceAndPublish, HostState, Over, Transact
+from taskgraph.protocol.etcd_keys import Decided, HostSilent, RankDead, StopRequested
+from taskgraph.protocol.failover import DECIDERS, Failover, FenceAndPublish, HostState, Over, Transact, Wait
 from taskgraph.protocol.placement import assign
 from taskgraph.protocol.strength import same_hosts
 from taskgraph.protocol.tombstone import Evidence, Tombstone
@@ -58,6 +58,13 @@ def test_with_steps_the_first_host_ends_the_attempt_without_waiting_for_the_othe
     (action,) = failover.publish(1, HostState((), over=over))
     assert isinstance(action, Transact)
     assert Ending.decode(action.write.entries[etcd_keys.STATUS]).lost == is_lost
+
+
+@pytest.mark.parametrize("ranks", [512, 16_000])
+def test_sidecars_far_back_in_line_do_not_report_a_host_before_the_first_report_can_have_reached_them(ranks: int):
+    (action,) = sidecar(first(ranks, 32), f"n{DECIDERS}").process([HostSilent("n15")])
+    assert isinstance(action, Wait)
+    assert action.delay_s >= crowds.spread_s(ranks)
 
 
 def test_the_decision_and_the_tombstone_of_a_large_job_are_small():
