@@ -158,7 +158,8 @@ class Crowd:
             self.add(host, None, self.connect(is_early=True), [HostLease(host, Process.current(), LONG_S)])
         for host in self.memory:  # polls for all of them would count among the bytes
             self.wait_until(functools.partial(self.root.read, etcd_keys.host_key(host)))
-        self.root.write({**etcd_keys.begin_generation(self.decision).entries, etcd_keys.STARTED: ATTEMPT.encode()})
+        started = {etcd_keys.STARTED: self.root.view().encode()}
+        self.root.write({**etcd_keys.begin_generation(self.decision).entries, **started})
         view, began = self.root.view(), time.monotonic()
         for rank, host in self.decision.host_of.items():
             coordinator = self.connect()

@@ -14,9 +14,11 @@ key ``run``: by its value and by the revision that created it.
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 import time
+import zlib
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -26,7 +28,7 @@ import grpc
 from taskgraph.backends.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
 from taskgraph.backends.etcd_channel import EtcdChannel, describe, pauses_between_attempts
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, UsageError
-from taskgraph.protocol.etcd_keys import INVENTORIES, RUN, STARTED, is_put_back
+from taskgraph.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, STARTED, is_put_back
 from taskgraph.protocol.outage import is_lasting
 
 log = logging.getLogger(__name__)
@@ -82,6 +84,19 @@ class View(NamedTuple):
     revision: int
     run: tuple[bytes, int] | None
 
+    def encode(self) -> bytes:
+        """Return the value of the key ``started``. Each keeper gets it, so the leases come without their values."""
+        assert self.run is not None
+        entries = {key: "" if key.startswith(HOSTS) else value.hex() for key, value in self.entries.items()}
+        return zlib.compress(json.dumps([entries, self.revision, self.run[1]]).encode())
+
+    @classmethod
+    def decode(cls, value: bytes) -> View:
+        """Read the value of that key."""
+        texts, revision, created = json.loads(zlib.decompress(value))
+        entries = {key: bytes.fromhex(text) for key, text in texts.items()}
+        return cls(entries, revision, (entries[RUN], created))
+
 
 class Beginning(NamedTuple):
     """How a watch begins.
@@ -93,7 +108,8 @@ class Beginning(NamedTuple):
     delay_s
         How long to wait before the first call, in seconds.
     awaited
-        An attempt. Until it has started, only the keys from ``run`` on are watched.
+        An attempt. Until it has started, only the keys from ``run`` on are watched. Then the watch goes on from the
+        view in the key ``started``.
     """
 
     view: View | None = None
@@ -122,6 +138,7 @@ class EtcdWatch:
         self._inbox = inbox
         self._revision: int | None = None  # the last delivered revision; None: read all keys again
         self._resync_reason = "start"
+        self._announced: View | None = None  # in the key started, and not delivered yet
         self._run: tuple[bytes, int] | None = None  # value of the key run and the revision that created it
         self._unsure: int | None = None  # the raft term of delivered events that etcd may still lose
         self._outage = False
@@ -175,6 +192,9 @@ class EtcdWatch:
         """Make sure that an endpoint answers and that `_revision` belongs to its data."""
         if self._keys != self._wanted_keys:
             self._keys, self._revision, self._resync_reason = self._wanted_keys, None, "more keys are watched"
+            view, self._announced = self._announced, None
+            if view is not None and self._keys == COMMON_KEYS:
+                self._deliver(view)
         if self._revision is not None:
             self._check_store()
         while self._revision is None:
@@ -184,11 +204,13 @@ class EtcdWatch:
 
     def _deliver(self, view: View) -> None:
         self._run, self._revision, self._unsure = view.run, view.revision, None
-        self._note_start(view.entries.get(STARTED))
+        if STARTED in view.entries:  # perhaps long ago, so the keys are read
+            self._note_start(None)
         self._inbox.put(Resync(view.entries, self._resync_reason))
 
-    def _note_start(self, attempt: bytes | None) -> None:
-        if self._awaited is not None and attempt == self._awaited.encode():
+    def _note_start(self, announced: bytes | None) -> None:
+        if self._awaited is not None and self._run is not None and self._run[0] == self._awaited.encode():
+            self._announced = None if announced is None else View.decode(announced)
             self._awaited, self._wanted_keys = None, COMMON_KEYS
 
     def _check_store(self) -> None:
@@ -270,7 +292,7 @@ class EtcdWatch:
         deleted = event.type == event.DELETE
         if key == RUN:
             self._run = None if deleted else (event.kv.value, event.kv.create_revision)
-        elif key == STARTED:
+        elif key == STARTED and not deleted:
             self._note_start(event.kv.value)
         return Deleted(key) if deleted else Put(key, event.kv.value)
 

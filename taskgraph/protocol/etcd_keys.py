@@ -205,7 +205,7 @@ def decode_deleted_key(key: str) -> JobEvent | None:
 RUN = "run"
 """Names the run that the keys belong to."""
 STARTED = "started"
-"""Names the attempt once it has its first decision. Like `RUN` and `STATUS` it sorts behind the leases."""
+"""Comes with the first decision, and has the keys before it. Like `RUN` and `STATUS` it sorts behind the leases."""
 STATUS = "status"
 PRINTED_BY = "printed-by"
 """Names the rank that prints an ending which no rank has printed yet."""

@@ -318,13 +318,34 @@ def test_a_watch_goes_on_from_the_keys_that_another_process_has_read(connect, cl
 
 
 def test_a_keeper_hears_of_no_lease_until_its_own_attempt_has_started(own_etcd, claimed):
-    claimed.write({STARTED: b"an earlier one"})
-    with closing(EtcdCoordinator(own_etcd.access, claimed._job, "run", is_early=True)) as keeper:
+    claimed.write({STARTED: claimed.view().encode()})
+    with closing(EtcdCoordinator(own_etcd.access, claimed._job, "next", is_early=True)) as keeper:
         keeper.events(LIMIT_S)
+        claimed.claim("next")
         claimed.write({"hosts/a": b""})
         claimed.write({"status": b""})
-        assert keys_of(collect(keeper, has_put("status"), LIMIT_S)) == {"status"}
-        claimed.write({STARTED: b"run"})
-        assert "hosts/a" in keys_of(collect(keeper, has(Resync), LIMIT_S))
+        assert keys_of(collect(keeper, has_put("status"), LIMIT_S)) == {"run", "started", "status"}
+
+
+def test_a_keeper_goes_on_from_the_keys_that_the_root_has_seen_and_misses_no_lost_lease(own_etcd, claimed):
+    with closing(EtcdCoordinator(own_etcd.access, claimed._job, "run", is_early=True)) as keeper:
+        keeper.events(LIMIT_S)
+        lease = claimed.grant(60)
+        claimed.write({"hosts/a": b"a process", "request/save": b"\xff"})
+        claimed.write({"hosts/b": b"another"}, lease=lease)
+        seen = claimed.view()
+        claimed.revoke(lease)
+        claimed.write({STARTED: seen.encode()})
+        _, resync, lost, *_ = collect(keeper, has(Deleted), LIMIT_S)
+        assert resync.entries == {"run": b"run", "hosts/a": b"", "hosts/b": b"", "request/save": b"\xff"}
+        assert lost == Deleted("hosts/b")
+
+
+def test_a_keeper_that_comes_after_the_start_reads_the_keys_as_they_are(own_etcd, claimed):
+    claimed.write({STARTED: claimed.view().encode()})
+    claimed.write({"hosts/a": b"a process"})
+    with closing(EtcdCoordinator(own_etcd.access, claimed._job, "run", is_early=True)) as keeper:
+        events = collect(keeper, lambda events: "hosts/a" in keys_of(events), LIMIT_S)
+        assert events[-1].entries["hosts/a"] == b"a process"
         claimed.write({"hosts/b": b""})
         assert keys_of(collect(keeper, has(Put), LIMIT_S)) == {"hosts/b"}

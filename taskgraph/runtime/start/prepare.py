@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from taskgraph.backends import etcd_bridge
 from taskgraph.backends.checkpoint_place import locate
 from taskgraph.backends.commit_record import CommitRecords
-from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.launcher import launchers, returns_0_without_ranks
 from taskgraph.backends.mpi_files import mpi_files
 from taskgraph.backends.processes import Process
@@ -23,7 +22,7 @@ from taskgraph.ids import Host
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.etcd_keys import HOSTS
+from taskgraph.protocol.etcd_keys import host_of
 from taskgraph.protocol.placement import Layout, assign
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.runtime.host.directory import HostDir
@@ -178,7 +177,7 @@ def begin(
 ) -> Decision:
     """Write the first decision to etcd once every host holds its lease. Return the decision.
 
-    Only the root reads the keys of the job. The watch of each rank goes on from there.
+    Only the root reads the keys of the job. The watch of each rank and keeper goes on from there.
 
     Parameters
     ----------
@@ -197,9 +196,9 @@ def begin(
     def write() -> View | None:
         if site.rank != ROOT:
             return None
-        _wait_for_hosts(coordinator, set(site.hosts), config.etcd_timeout_s)
+        before = _wait_for_hosts(coordinator, set(site.hosts), config.etcd_timeout_s)
         first = etcd_keys.begin_generation(decision, newest)
-        coordinator.write({**first.entries, etcd_keys.STARTED: site.attempt_id.encode()}, absent=first.absent)
+        coordinator.write({**first.entries, etcd_keys.STARTED: before.encode()}, absent=first.absent)
         return coordinator.view()
 
     together(communicator, wait_for_keeper)
@@ -209,13 +208,17 @@ def begin(
     return decision
 
 
-def _wait_for_hosts(coordinator: Coordinator, hosts: set[Host], timeout_s: float) -> None:
-    """Wait until every keeper holds its lease: a host without a lease counts as lost. Each gets `timeout_s` anew."""
+def _wait_for_hosts(coordinator: EtcdCoordinator, hosts: set[Host], timeout_s: float) -> View:
+    """Return the keys once every keeper holds its lease: a host without one counts as lost.
+
+    Each keeper gets `timeout_s` anew.
+    """
     deadline, fewest = time.monotonic() + timeout_s, len(hosts)
-    while missing := hosts - {key.removeprefix(HOSTS) for key in coordinator.read(HOSTS)}:
+    while missing := hosts.difference(map(host_of, (view := coordinator.view()).entries)):
         if len(missing) < fewest:
             deadline, fewest = time.monotonic() + timeout_s, len(missing)
         elif time.monotonic() > deadline:
             names = ", ".join(sorted(missing))
             raise CoordinatorError(f"the keepers of {names} did not connect to etcd within {timeout_s:.1f} s")
         time.sleep(0.005)
+    return view
