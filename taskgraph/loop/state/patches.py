@@ -54,7 +54,7 @@ _ROWS: dict[When, Iterable[str]] = {
         # sandbox.kept_files
         "builtins.open", "io.open", "tarfile.bltn_open", "numpy.lib._datasource._FileOpeners.__getitem__",
         "os.open", "os.truncate", "os.symlink", "os.link", "os.mkdir", "os.remove", "os.unlink", "os.rename",
-        "os.replace", "shutil.rmtree", "sqlite3.connect", "sqlite3.dbapi2.connect",
+        "os.replace", "shutil.rmtree", "tempfile._rmtree", "sqlite3.connect", "sqlite3.dbapi2.connect",
     ),
 }  # fmt: skip
 

@@ -223,6 +223,8 @@ _OWN = {
     "sqlite3.connect": _connect,
     "sqlite3.dbapi2.connect": _connect,
 }
+if hasattr(tempfile, "_rmtree"):  # the Python of Debian keeps the function under this name
+    _OWN["tempfile._rmtree"] = _rmtree
 
 ORIGINALS.update((function, imported(row)) for row, function in _OWN.items())
 
