@@ -58,7 +58,8 @@ def run(directory: Path, program: str, launcher: Sequence[str] = (), **environ: 
 def unpack(release: str, program: str, directory: Path) -> None:
     """Put what a stopped run has left into a directory: its checkpoints, and its files."""
     with tarfile.open(HERE / release / f"{program}.tar.xz") as archive:
-        archive.extractall(directory, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(directory)
 
 
 def _pack(release: str, program: str, directory: Path) -> None:
