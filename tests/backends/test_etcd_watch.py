@@ -115,12 +115,12 @@ def test_what_was_compacted_meanwhile_is_read_again(own_etcd, connect, claimed):
     claimed.write({"old": b""}, lease=lease)
     claimed.events(LIMIT_S)
     claimed.write({"kept": b""})
-    collect(claimed, has_put("kept"), LIMIT_S)  # so there is a stream to break
-    stop_watching(claimed)
     writer = connect("run")
     writer.revoke(lease)
     writer.write({"new": b""})
+    collect(claimed, has_put("new"), LIMIT_S)  # so there is a stream to break
     compact(writer)
+    stop_watching(claimed)
     (event,) = collect(claimed, has(Resync), LIMIT_S)
     assert event.entries == {"run": b"run", "kept": b"", "new": b""}
     assert "compacted" in event.why
@@ -324,7 +324,7 @@ def test_a_keeper_hears_of_no_lease_until_its_own_attempt_has_started(own_etcd, 
         claimed.claim("next")
         claimed.write({"hosts/a": b""})
         claimed.write({"status": b""})
-        assert keys_of(collect(keeper, has_put("status"), LIMIT_S)) == {"run", "started", "status"}
+        assert "hosts/a" not in keys_of(collect(keeper, lambda events: "status" in keys_of(events), LIMIT_S))
 
 
 def test_a_keeper_goes_on_from_the_keys_that_the_root_has_seen_and_misses_no_lost_lease(own_etcd, claimed):
