@@ -132,6 +132,33 @@ def test_a_launch_that_fails_leaves_the_job_running_and_is_tried_again(tmp_path,
 
 
 @pytest.mark.soak
+def test_a_rank_that_outlives_a_failed_launch_does_not_decide_how_the_next_one_ends(tmp_path):
+    """Without its launcher, MPI may start it as a job of one rank. Without the variables of PMIx it always does."""
+    broken, late = tmp_path / "broken", tmp_path / "late"
+    before = (
+        f"if os.path.exists({str(broken)!r}):\n"
+        "    if os.environ['OMPI_COMM_WORLD_RANK'] == '0' or os.fork(): raise SystemExit(3)\n"
+        "    os.setsid()\n"
+        "    for output in (1, 2): os.dup2(os.open(os.devnull, os.O_WRONLY), output)\n"
+        f"    open({str(late)!r}, 'w').write(str(os.getpid()))\n"
+        f"    while os.path.exists({str(late)!r}): time.sleep(0.05)\n"
+        "    for name in [one for one in os.environ if one.startswith('PMIX_')]: del os.environ[name]"
+    )
+    with supervised([], ranks=2, program=driver(tmp_path, before)) as job:
+        job.wait_for_line("^step 1 on 2")
+        broken.touch()
+        kill_and_wait(job, "the job goes on as it is")
+        broken.unlink()
+        job.wait_for_line("relaunch 1 goes on", LIMIT_S)
+        orphan = psutil.Process(int(late.read_text()))
+        late.unlink()
+        orphan.wait(LIMIT_S)
+        end_after_relaunch(job, tmp_path)
+        done = job.finish(LIMIT_S)
+    assert done.status == 0 and done.stdout.count("right: True") == 2, done
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, 0], ids=["SIGUSR1", "SIGTERM", "its end"])
 def test_a_job_that_stops_while_new_ranks_start_leaves_nothing(tmp_path, number):
     slow = tmp_path / "slow"

@@ -60,7 +60,7 @@ from taskgraph.runtime.start.handover import hand_over
 from taskgraph.runtime.start.late import naming_late_ranks
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
-from taskgraph.runtime.start.site import ROOT, Site, StartFailed, conclude, lost_ranks, meet, together
+from taskgraph.runtime.start.site import ROOT, Site, StartFailed, conclude, is_cut_off, lost_ranks, meet, together
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.task_files import TaskFiles
@@ -123,7 +123,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 leave(directory, site.index)
         except StartFailed as error:
             ending = Ending(status=1, message=f"the job could not start: {error}", rank=error.rank)
-            if attempt is not None:
+            # A rank that has outlived a failed launch starts alone, and the next launch has the same number.
+            if attempt is not None and not (attempt.number and is_cut_off()):
                 attempt.ended(ending)
             if communicator.rank == error.rank:
                 observer.failed(ending)

@@ -217,12 +217,20 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
     return together(communicator, compare)
 
 
+def is_cut_off() -> bool:
+    """Return True if MPI knows of another number of ranks than the launcher has started."""
+    from mpi4py import MPI
+
+    launched = detect(os.environ)
+    return launched is not None and launched.size not in (None, MPI.COMM_WORLD.size)
+
+
 def _require_everyone(communicator: Intracomm) -> None:
     """Raise StartFailed if the launcher belongs to another MPI: each process then believes to be the only rank."""
     from mpi4py import MPI
 
     launched, known = detect(os.environ), MPI.COMM_WORLD.size
-    if launched is not None and launched.size not in (None, known):
+    if launched is not None and is_cut_off():
         raise StartFailed(
             f"{launched.launcher} started {launched.size} ranks, but MPI knows of {known}: use the mpirun "
             "of the MPI that mpi4py loads",
