@@ -6,6 +6,8 @@ import io
 import os
 import pickle
 import re
+import subprocess
+import sys
 import tarfile
 from importlib.util import find_spec
 
@@ -14,7 +16,7 @@ import pytest
 from taskgraph.program.pickled_names import TABLE, Unpickler, find, reduce_ours
 from tests.released import samples
 
-MISSING = [library for library in ("torch", "jax", "cupy") if not find_spec(library)]
+MISSING = [library for library in ("torch", "jax", "cupy", "sympy") if not find_spec(library)]
 NAMES = [name for name, place, _ in TABLE if not any(f".{library}." in place for library in MISSING)]
 
 
@@ -27,6 +29,13 @@ def test_each_name_stands_for_one_object_that_has_no_other():
     assert len({name for name, _, _ in TABLE}) == len({place for _, place, _ in TABLE}) == len(TABLE)
     assert [reduce_ours(find(name)) for name in NAMES] == [(find, (name,)) for name in NAMES]
     assert reduce_ours(find("Comm").bcast) == (find, ("Comm.bcast",))
+
+
+@pytest.mark.parametrize("name", sorted({"tensor", "device", "bare table", "expression", "geometry"} & set(NAMES)))
+def test_what_an_adapter_saved_is_found_before_the_program_imports_its_library(name):
+    code = f"from taskgraph.program.pickled_names import find; print(find({name!r}).__module__)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.startswith("taskgraph.loop.adapters."), done.stderr
 
 
 def test_what_format_2_names_by_its_module_is_found():

@@ -6,6 +6,7 @@ Tested with 1.14.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any
 
 from taskgraph.loop.state.attributes import attributes_of
@@ -28,5 +29,6 @@ def _expression(cls: Any, attributes: Mapping[str, object]) -> object:
     return expression
 
 
-require("SymPy 1.14", imported("sympy.Basic"), "_args")
+# A checkpoint may load this module before the program has imported SymPy.
+require("SymPy 1.14", import_module("sympy").Basic, "_args")
 declare("sympy.Basic", reduce=_reduce)
