@@ -68,7 +68,8 @@ def _step(store: CheckpointStore, found: Manifest | str) -> int | None:
 def rewind(url: str, to: str, job: str | None) -> None:
     """Let the next run resume from an earlier checkpoint: one with this name, or the last one up to this step.
 
-    Nothing is removed until that run has written checkpoints of its own.
+    Nothing is removed until that run has written checkpoints of its own. With the name of a final state, the job counts
+    as finished in that state again.
     """
     with _errors():
         store, *others = _stores(url, job)
@@ -82,9 +83,12 @@ def rewind(url: str, to: str, job: str | None) -> None:
         early = [one for one in in_order(complete, set()) if to.isdecimal() and places[one.name] <= int(to)]
         early = sorted((one for one in early if not one.final), key=lambda one: -places[one.name])
         chosen = next(iter(early or [one for one in complete if str(one.name) == to]), None)
-        if chosen is None or chosen.final or not chosen.inputs:
+        if chosen is None or not chosen.inputs:
             raise UsageError(f"job {store.job!r} cannot go back to {to}: see taskgraph checkpoint list {url}")
         store.complete(rewound(chosen, complete))
+        if chosen.final:
+            click.echo(f"the newest checkpoint of {store.job} is {chosen.name}, the final state of a finished run")
+            return
         store.forget(chosen.origin)
         where = f"{'epoch' if steps[chosen.name] is None else 'step'} {places[chosen.name]}"
         click.echo(f"the next run of {store.job} resumes at {where}, from checkpoint {chosen.name}")

@@ -7,7 +7,7 @@
 4. Checkpoints of an abandoned history do not count (`taskgraph.protocol.history`).
 5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
    newest, and never while another run that wrote it may be alive. One that is written after an error does not count
-   as a newer one: it may hold the cause.
+   as a newer one: it may hold the cause. The last one of a finished run stays until another run has finished.
 6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. Only
    ``resume="never"`` starts from scratch over it.
 
@@ -89,7 +89,7 @@ class Manifest:
     history
         The resume boundaries of all generations of its run.
     written
-        The time of completion in seconds since 1970, by the clock of some host. Only displayed.
+        The time of completion in seconds since 1970, by the clock of some host. It orders nothing.
     sizes
         The size of each task's file in bytes.
     base
@@ -229,6 +229,9 @@ class Survey:
 KEEP = 2
 """The number of complete checkpoints to keep."""
 
+MAX_BASE_AGE_S = 86400.0
+"""No checkpoint builds on an older one. Scratch filesystems purge files by age, and would take the base of them all."""
+
 
 def in_order(manifests: Iterable[Manifest], finished: Set[str], epochs: int | None = None) -> list[Manifest]:
     """Return the checkpoints that a job may resume from, the best first.
@@ -284,15 +287,16 @@ def inputs_of(config: Config) -> Inputs:
     return (("seed", str(config.seed)), *config.inputs)
 
 
-def base_for_next(newest: Manifest, known: Mapping[Name, Manifest]) -> Name | None:
+def base_for_next(newest: Manifest, known: Mapping[Name, Manifest], now: float) -> Name | None:
     """Return the checkpoint that the next one may build on, or None if it has to contain the whole state.
 
-    It does once the changes since the base are half as large as the base.
+    It does once the changes since the base are half as large as the base, or the base is older than `MAX_BASE_AGE_S`.
+    `now` is in seconds since 1970. A wrong clock can only cost a whole checkpoint, or delay one.
     """
-    if newest.base is None:
-        return newest.name
-    base = known.get(newest.base)
-    return base.name if base is not None and 2 * sum(newest.sizes) <= sum(base.sizes) else None
+    base = newest if newest.base is None else known.get(newest.base)
+    if base is None or now - base.written > MAX_BASE_AGE_S:
+        return None
+    return base.name if base is newest or 2 * sum(newest.sizes) <= sum(base.sizes) else None
 
 
 def to_remove(
@@ -302,6 +306,7 @@ def to_remove(
     busy: Name | None,
     others: Set[str] = frozenset(),
     keep: int = KEEP,
+    finished: Set[str] = frozenset(),
 ) -> list[Name]:
     """Return the checkpoints, complete or not, that `run` may remove.
 
@@ -316,14 +321,17 @@ def to_remove(
     others
         Other runs that may still be alive.
     keep
-        How many to keep, apart from their bases.
+        How many to keep, apart from their bases and the last one of a finished run.
+    finished
+        The origins of jobs that have finished.
     """
     ordered = _by_age(complete)
     regular = [at for at, one in enumerate(ordered) if not one.after_error]
     if len(regular) < KEEP or ordered[0].name.run != run or ordered[0].after_error:
         return []
     recent, older = ordered[: regular[KEEP - 1] + 1], [ordered[at] for at in regular[KEEP:]]
-    chosen = [*recent, *_spread(older, recent[-1], keep - KEEP)]
+    of_finished_runs = [manifest for manifest in ordered if manifest.origin in finished]
+    chosen = [*recent, *_spread(older, recent[-1], keep - KEEP), *of_finished_runs[:1]]
     kept = {name for one in chosen for name in (one.name, one.base) if name is not None}
     newest = ordered[0].name
 

@@ -113,10 +113,10 @@ def test_a_base_stays_as_long_as_a_checkpoint_builds_on_it():
 
 def test_once_much_has_changed_the_next_checkpoint_is_whole():
     whole = manifest_of(FIRST, sizes=(100,))
-    assert base_for_next(whole, {}) == FIRST
-    assert base_for_next(manifest_of(SECOND, sizes=(50,), base=FIRST), {FIRST: whole}) == FIRST
-    assert base_for_next(manifest_of(SECOND, sizes=(51,), base=FIRST), {FIRST: whole}) is None
-    assert base_for_next(manifest_of(SECOND, sizes=(50,), base=FIRST), {}) is None
+    assert base_for_next(whole, {}, whole.written) == FIRST
+    assert base_for_next(manifest_of(SECOND, sizes=(50,), base=FIRST), {FIRST: whole}, whole.written) == FIRST
+    assert base_for_next(manifest_of(SECOND, sizes=(51,), base=FIRST), {FIRST: whole}, whole.written) is None
+    assert base_for_next(manifest_of(SECOND, sizes=(50,), base=FIRST), {}, whole.written) is None
 
 
 def test_what_did_not_change_is_one_run_for_each_part():

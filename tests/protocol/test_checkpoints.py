@@ -8,7 +8,16 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.protocol.checkpoints import KEEP, Name, in_order, interval_s, next_boundary, to_remove
+from taskgraph.protocol.checkpoints import (
+    KEEP,
+    MAX_BASE_AGE_S,
+    Name,
+    base_for_next,
+    in_order,
+    interval_s,
+    next_boundary,
+    to_remove,
+)
 from tests.checkpoints import OTHER, RUN, manifest_of
 
 
@@ -107,3 +116,18 @@ def test_a_checkpoint_after_an_error_displaces_none():
     assert to_remove([one.name for one in complete], complete, RUN, None) == []
     complete.append(of(8))
     assert to_remove([one.name for one in complete], complete, RUN, None) == [of(2).name]
+
+
+def test_the_last_checkpoint_of_a_finished_run_stays_until_another_run_has_finished():
+    complete = [of(8), of(9), *(of(boundary, OTHER, origin=OTHER, number=2) for boundary in (2, 4))]
+    there = [manifest.name for manifest in complete]
+    assert to_remove(there, complete, OTHER, None, finished={RUN}) == [of(8).name]
+    assert to_remove(there, complete, OTHER, None, finished={RUN, OTHER}) == [of(8).name, of(9).name]
+
+
+def test_no_checkpoint_builds_on_one_that_a_purge_by_age_would_soon_remove():
+    base = replace(of(2), written=0.0, sizes=(1000,))
+    newest = replace(of(4), written=MAX_BASE_AGE_S, sizes=(10,), base=base.name)
+    for manifest in (base, newest):
+        assert base_for_next(manifest, {base.name: base}, MAX_BASE_AGE_S) == base.name
+        assert base_for_next(manifest, {base.name: base}, MAX_BASE_AGE_S + 1) is None

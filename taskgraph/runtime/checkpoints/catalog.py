@@ -106,7 +106,9 @@ class CheckpointCatalog:
     def base(self) -> Name | None:
         """Return the checkpoint that the next one may build on: one that this process has completed."""
         newest = None if self._written is None else self._complete.get(self._written)
-        return base_for_next(newest, self._complete) if newest is not None and newest.name.run == self._run else None
+        if newest is None or newest.name.run != self._run:
+            return None
+        return base_for_next(newest, self._complete, time.time())
 
     def complete(
         self,
@@ -174,13 +176,14 @@ class CheckpointCatalog:
                 self.store.url,
             )
         self._reported |= others.keys()
-        old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), self._config.keep_checkpoints)
+        finished, keep = self.store.finished(own=True), self._config.keep_checkpoints
+        old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), keep, finished)
         if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting
             old += [name for name in self._unreadable.intersection(there) - {*old} if name.run not in others]
         for name in old:
             self.store.remove(name)
             self._complete.pop(name, None)
-        for origin in self.store.finished(own=True) - {manifest.origin for manifest in self._complete.values()}:
+        for origin in finished - {manifest.origin for manifest in self._complete.values()}:
             self.store.forget(origin)
 
     def end(self, busy: Name | None) -> None:
