@@ -16,6 +16,9 @@ from typing import NamedTuple
 HERE = Path(__file__).resolve().parent
 LIMIT_S = 120
 _LAUNCHER = ("--with-ft", "ulfm", "--oversubscribe", "--allow-run-as-root", "-n", "2")
+_SUPERVISOR = (sys.executable, "-B", "-m", "taskgraph", "run", "-n", "1", "--relaunches", "0", "--")
+WITH_JOURNAL = ("outputs",)
+"""These run under ``taskgraph run``, which preloads the library that records what compiled code does to files."""
 
 
 class Outcome(NamedTuple):
@@ -48,10 +51,15 @@ def prepare(directory: Path, program: str) -> str:
 
 def run(directory: Path, program: str, launcher: Sequence[str] = (), **environ: str) -> Outcome:
     """Run a program in a directory, with its checkpoints there."""
+    if program in WITH_JOURNAL:
+        launcher = _SUPERVISOR
     command = [*launcher, sys.executable, "-B", prepare(directory, program)]
     environ = {**os.environ, **ENVIRON, **environ}
     done = subprocess.run(command, cwd=directory, env=environ, capture_output=True, text=True, timeout=LIMIT_S)
-    assert done.returncode in ((0, 75) if "STOP_AT" in environ else (0,)), done.stderr
+    if "DIE_AT" in environ:
+        assert done.returncode != 0, done.stderr
+    else:
+        assert done.returncode in ((0, 75) if "STOP_AT" in environ else (0,)), done.stderr
     return Outcome.of(done.stdout)
 
 
@@ -65,7 +73,8 @@ def unpack(release: str, program: str, directory: Path) -> None:
 def _pack(release: str, program: str, directory: Path) -> None:
     def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
         entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
-        return None if entry.name.endswith(".py") or "/live." in entry.name else entry
+        is_program = entry.isfile() and entry.name.endswith(".py")  # the directory of a journal is named after it too
+        return None if is_program or "/live." in entry.name else entry
 
     with tarfile.open(HERE / release / f"{program}.tar.xz", "w:xz") as archive:
         for path in sorted(directory.iterdir()):
@@ -82,6 +91,8 @@ def write(release: str, program: str) -> dict[str, object]:
                 run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step)
         else:
             run(stopped, program, STOP_AT="5")
+        if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint
+            run(stopped, program, DIE_AT="8")
         _pack(release, program, stopped)
         unpack(release, program, resumed)
         again = run(resumed, program)
