@@ -34,6 +34,12 @@ ABIS = ("openmpi", "mpich")
 NEWEST_PYTHON = (3, 14)
 INTERNAL = ("generator_frames", "sets")
 """These read structures of CPython. A newer Python may not compile them, and taskgraph then refuses what needs them."""
+SHARED = "taskgraph._native._cyutility"
+"""Cython writes its runtime, such as that of memoryviews, into this module, and not into each of the others."""
+LOOPING = ("blocks",)
+"""These hash and copy all memory of a snapshot, and get -O3. Other C mostly calls Python, where -O2 is as fast."""
+COLD = ("_cyutility", "aligned", "exit_guard", "generator_frames", "interpreter", "lifelines", "mapped_file", "sets")
+"""These run rarely, or only pass a call on. They get -O1, which compiles in half the time of -O3."""
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
 MPI_DECLARATION = re.compile(
     r"""\bfrom\s+["']mpi\.h["']|^\s*(from\s+mpi4py\b.*\bcimport|cimport\s+mpi4py|from\s+\S+\.mpih\s+cimport)\b""",
@@ -130,7 +136,13 @@ def _add_numpy(modules: list[Extension]) -> None:
         # A pointer of the wrong kind is what a wrong declaration in Cython looks like in C.
         module.extra_compile_args.append("-Werror=incompatible-pointer-types")
         if "-O" not in os.environ.get("CFLAGS", ""):
-            module.extra_compile_args.append("-O3")
+            module.extra_compile_args.append(_optimization(module.name.rpartition(".")[2]))
+
+
+def _optimization(name: str) -> str:
+    if name in LOOPING:
+        return "-O3"
+    return "-O1" if name in COLD else "-O2"
 
 
 def _add_mpi(modules: list[Extension], mpi: Mpi) -> None:
@@ -147,8 +159,14 @@ def _translate(modules: list[Extension], force: bool) -> None:
     """Run Cython. The objects stay the ones that setuptools has prepared; only their sources become C."""
     from Cython.Build import cythonize
 
-    modules = [module for module in modules if module.sources[0].endswith(".pyx")]
-    translated = cythonize(modules, nthreads=CORES if CORES > 1 else 0, compiler_directives=DIRECTIVES, force=force)
+    modules = [module for module in modules if module.sources[0].endswith(".pyx") or module.name == SHARED]
+    translated = cythonize(
+        modules,
+        nthreads=CORES if CORES > 1 else 0,
+        compiler_directives=DIRECTIVES,
+        shared_utility_qualified_name=SHARED,
+        force=force,
+    )
     for module, made in zip(modules, translated, strict=True):
         module.sources = made.sources
 
@@ -163,6 +181,10 @@ def _module(source: Path) -> Extension:
     return Extension(f"taskgraph._native.{source.stem}", [str(NATIVE / source.name)], optional=optional)
 
 
+def _shared() -> Extension:
+    return Extension(SHARED, [f"{SHARED.replace('.', '/')}.c"])
+
+
 def _journal() -> Extension:
     sources = [str(NATIVE / "journal" / one.name) for one in sorted((ROOT / NATIVE / "journal").glob("*.c"))]
     header = str(NATIVE / "journal" / "journal.h")
@@ -171,6 +193,6 @@ def _journal() -> Extension:
 
 
 setup(
-    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _journal()],
+    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _shared(), _journal()],
     cmdclass={"build_ext": BuildNative},
 )

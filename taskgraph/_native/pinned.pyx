@@ -4,10 +4,32 @@ cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
-cimport numpy as cnp
-from numpy cimport ndarray
 
-cnp.import_array()
+import sys
+
+# A keeper has no arrays, and NumPy would be a quarter of its start. `cimport numpy` would import it.
+cdef extern from "numpy/arrayobject.h":
+    ctypedef struct PyArrayObject:
+        pass
+    int _import_array() except -1
+    bint PyArray_Check(object)
+    bint PyArray_IS_C_CONTIGUOUS(PyArrayObject*)
+    bint PyArray_IS_F_CONTIGUOUS(PyArrayObject*)
+    bint PyArray_ISWRITEABLE(PyArrayObject*)
+    void* PyArray_DATA(PyArrayObject*)
+    Py_ssize_t PyArray_NBYTES(PyArrayObject*)
+
+cdef bint has_numpy = False
+
+
+cdef inline bint is_array(object thing) except -1:
+    global has_numpy
+    if not has_numpy:
+        if "numpy" not in sys.modules:
+            return False
+        _import_array()
+        has_numpy = True
+    return PyArray_Check(thing)
 
 
 @cython.final
@@ -33,15 +55,15 @@ cdef class PinnedBuffers:
 
     cdef int pin(self, Py_ssize_t i, object thing, bint writable) except -1:
         cdef Py_buffer* view = &self.views[self.num_views]
-        cdef ndarray array
-        if isinstance(thing, ndarray):          # arrays of dates, for example, do not support the buffer protocol
-            array = thing
-            if not (cnp.PyArray_IS_C_CONTIGUOUS(array) or cnp.PyArray_IS_F_CONTIGUOUS(array)) or (
-                writable and not cnp.PyArray_ISWRITEABLE(array)
+        cdef PyArrayObject* array
+        if is_array(thing):                     # arrays of dates, for example, do not support the buffer protocol
+            array = <PyArrayObject*>thing
+            if not (PyArray_IS_C_CONTIGUOUS(array) or PyArray_IS_F_CONTIGUOUS(array)) or (
+                writable and not PyArray_ISWRITEABLE(array)
             ):
                 raise ValueError(f"an array of shape {thing.shape} that is not contiguous{' and writable' * writable}")
-            self.buffers[i].origin = <char*>cnp.PyArray_DATA(array)
-            self.buffers[i].nbytes = cnp.PyArray_NBYTES(array)
+            self.buffers[i].origin = <char*>PyArray_DATA(array)
+            self.buffers[i].nbytes = PyArray_NBYTES(array)
             return 0
         PyObject_GetBuffer(thing, view, PyBUF_WRITABLE if writable else PyBUF_SIMPLE)
         self.num_views += 1
@@ -52,12 +74,13 @@ cdef class PinnedBuffers:
     cdef bint is_still(self) noexcept:
         """Return True if no array has been resized or moved since it was pinned. Pinning does not prevent that."""
         cdef Py_ssize_t i
-        cdef ndarray array
+        cdef PyArrayObject* array
         for i in range(self.count):
-            if isinstance(self.things[i], ndarray):
-                array = self.things[i]
-                if <char*>cnp.PyArray_DATA(array) != self.buffers[i].origin or \
-                        <uint64_t>cnp.PyArray_NBYTES(array) != self.buffers[i].nbytes:
+            thing = self.things[i]
+            if has_numpy and PyArray_Check(thing):
+                array = <PyArrayObject*>thing
+                if <char*>PyArray_DATA(array) != self.buffers[i].origin or \
+                        <uint64_t>PyArray_NBYTES(array) != self.buffers[i].nbytes:
                     return False
         return True
 

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph._native.per_type import forget_all
+from taskgraph._native.objects import forget_all
 from taskgraph.loop.run import scheduler
 from taskgraph.loop.state import adapter
 from taskgraph.loop.state.by_name import NotKept

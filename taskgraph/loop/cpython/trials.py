@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from taskgraph._native.exchange import exchange
+from taskgraph._native.interpreter import exchange
 from taskgraph.loop.cpython import flow, names
 from taskgraph.loop.cpython.internal import Internal
 from taskgraph.loop.cpython.use import use_of

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from taskgraph import trace
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph._native.steps import Count, StepIterator
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.atoms import checksum_of_atoms
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.digest import checksum
 

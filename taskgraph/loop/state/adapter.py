@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
-from taskgraph._native.per_type import PerType, forget_all
+from taskgraph._native.objects import PerType, forget_all
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.after_import import after_import
 from taskgraph.loop.state.kind import Kind, Reduced

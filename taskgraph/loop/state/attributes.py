@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 from taskgraph.loop.state.kind import Parts
 from taskgraph.loop.state.origin import is_of_program
 

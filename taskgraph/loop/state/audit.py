@@ -9,7 +9,7 @@ import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from taskgraph._native.audit import listen
+from taskgraph._native.interpreter import listen
 from taskgraph.loop.state.adapter import load_adapters
 from taskgraph.loop.state.origin import frame_of_program, has_own_files, is_installed
 

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.errors import UsageError
 from taskgraph.loop.cpython.flow import assigned_after
 from taskgraph.loop.cpython.names import constants_loaded

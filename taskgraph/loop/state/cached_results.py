@@ -11,7 +11,7 @@ import types
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from taskgraph._native.caches import remember
+from taskgraph._native.interpreter import remember
 from taskgraph.loop.cpython.flow import assigned
 from taskgraph.loop.cpython.internal import Internal
 from taskgraph.loop.state.attributes import ATOMS

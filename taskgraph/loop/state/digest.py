@@ -15,7 +15,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
 from taskgraph.loop.state.kind import Kind

@@ -17,7 +17,7 @@ from weakref import ProxyTypes
 
 import xxhash
 
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.loop.state.adapter import adapt, adapter_of
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.loop.state.digest import checksum, checksum_of_content, fingerprint

@@ -16,7 +16,7 @@ import threading
 from functools import lru_cache
 from typing import Any
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.kind import Kind, Parts
 from taskgraph.loop.state.locks import may_run_program

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from taskgraph._native.exchange import exchange
+from taskgraph._native.interpreter import exchange
 from taskgraph.loop.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.loop.state.kind import Kind, Parts
 

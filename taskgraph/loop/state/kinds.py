@@ -32,7 +32,7 @@ from typing import Any, TypeGuard
 import numpy as np
 import xxhash
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 from taskgraph.loop.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.loop.cpython.sets import fill_set, layout_of
 from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, libraries

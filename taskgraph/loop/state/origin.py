@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 from weakref import WeakKeyDictionary
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 
 REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """Our functions that a job puts in place of others, each with the name of that place. The program may hold them."""

@@ -14,7 +14,7 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-from taskgraph._native.attribute_hook import assign_attribute
+from taskgraph._native.interpreter import assign_attribute
 from taskgraph.loop.state.origin import REPLACEMENTS, imported
 
 

@@ -26,8 +26,7 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.atoms import SkipsAtoms, checksum_of_atoms
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType, SkipsAtoms, checksum_of_atoms
 from taskgraph.loop.cpython.flow import assigned
 from taskgraph.loop.cpython.sets import fill_set, layout_of
 from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.exchange import exchange
+from taskgraph._native.interpreter import exchange
 from taskgraph.loop.state.adapter import libraries
 from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
 from taskgraph.loop.state.kind import Kind, Parts

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from taskgraph._native.atoms import checksum_of_atoms, integers_above
+from taskgraph._native.objects import checksum_of_atoms, integers_above
 from taskgraph.loop.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.loop.state.attributes import (
     ATOMS,

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 from taskgraph.loop.state.adapter import adapter_of
 from taskgraph.loop.state.attributes import attributes_of, builtin_type, defines
 from taskgraph.loop.state.kind import Kind

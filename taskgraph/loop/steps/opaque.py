@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
-from taskgraph._native.per_type import PerType
+from taskgraph._native.objects import PerType
 from taskgraph.loop.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.loop.state.attributes import ATOMS, attributes_of, slots_of
 from taskgraph.loop.state.gaps import Gap, how_to_register

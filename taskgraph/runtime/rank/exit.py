@@ -14,7 +14,8 @@ import traceback
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from taskgraph._native import exit_guard, system_exit
+from taskgraph._native import exit_guard
+from taskgraph._native.interpreter import exit_argument, forget_exit, note_exits
 from taskgraph.backends.launcher import detect, launchers, rank_in, survives
 from taskgraph.backends.mpi_files import own_segments, remove_own_segments
 from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
@@ -180,7 +181,7 @@ def note_job() -> None:
 
 def note_exit_status() -> None:
     """Note from now on with which status the program exits, for `status_of_program`."""
-    system_exit.note()
+    note_exits()
     sys.exit = _exit_noted
 
 
@@ -188,7 +189,7 @@ def status_of_program() -> int:
     """Return the status with which the program has ended. Only exit handlers call this."""
     if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program
         return 1
-    argument = system_exit.argument()
+    argument = exit_argument()
     if argument is None:
         return 0
     return argument & 0xFF if isinstance(argument, int) else 1
@@ -218,7 +219,7 @@ def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool
     The parameters are those of `SupervisedAttempt.program_continues`.
     """
     attempt.program_continues(survived=survived, has_result=has_result)
-    system_exit.forget()  # the program has caught it
+    forget_exit()  # the program has caught it
     _exit.attempt = attempt
 
 
@@ -227,7 +228,7 @@ def exit_without_mpi(status: int) -> int:
 
     This also removes the files of MPI in shared memory, including those of dead ranks, as MPI would have done.
     """
-    system_exit.forget()
+    forget_exit()
     never_finalize()
     _exit.status, _exit.without_mpi = status, True
     return status

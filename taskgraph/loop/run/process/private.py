@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph._native.exchange import exchange
-from taskgraph._native.seen import Seen, may_have_changed
+from taskgraph._native.interpreter import exchange
+from taskgraph._native.objects import Seen, may_have_changed
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.state.comparison import is_same

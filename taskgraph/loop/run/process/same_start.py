@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.errors import UsageError
 from taskgraph.loop.run.process.private import PrivateValues
 from taskgraph.loop.state.attributes import attributes_of

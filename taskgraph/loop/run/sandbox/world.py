@@ -11,7 +11,7 @@ import sys
 import threading
 from typing import Any, NoReturn
 
-from taskgraph._native.attribute_hook import add_hook, remove_hook
+from taskgraph._native.interpreter import add_hook, remove_hook
 from taskgraph.errors import UsageError
 from taskgraph.loop.state import patches
 from taskgraph.loop.state.adapter import USE_STEPS

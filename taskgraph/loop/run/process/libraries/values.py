@@ -22,7 +22,7 @@ from typing import Any
 import cloudpickle
 import numpy as np
 
-from taskgraph._native.atoms import checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.loop.run.process.libraries.search import Search, SearchResult
 from taskgraph.loop.run.process.libraries.statics import StaticValues
 from taskgraph.loop.run.process.libraries.variable import KINDS, Attribute, warn_of_shared

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from taskgraph._native.seen import Seen
+from taskgraph._native.objects import Seen
 from taskgraph.loop.state.attributes import is_found_by_name
 from taskgraph.loop.state.kind import Kind
 

@@ -1,0 +1,29 @@
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import Any, Generic, TypeVar, final
+
+from numpy.typing import NDArray
+
+_T = TypeVar("_T")
+
+def checksum_of_atoms(container: object) -> int: ...
+def integers_above(container: Iterable[object], least: int) -> list[int]: ...
+
+class SkipsAtoms:
+    paths: Mapping[int, str]
+    watched: Container[int]
+    replaced: Container[type]
+    def persistent_id(self, value: object) -> object: ...
+
+@final
+class Seen:
+    def __init__(self, value: Any, copy: NDArray[Any] | None = None, name: str | None = None) -> None: ...
+
+def may_have_changed(seen: list[Seen | None]) -> list[int]: ...
+
+@final
+class PerType(Generic[_T]):
+    def __init__(self, find: Callable[[Any], _T]) -> None: ...
+    def __call__(self, cls: type) -> _T: ...
+
+def remove(known: dict[int, Any], ends: dict[int, Any], key: int, ended: object) -> None: ...
+def forget_all() -> None: ...
