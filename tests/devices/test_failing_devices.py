@@ -14,6 +14,7 @@ from tests.scripts import run, write
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "on_devices.py"
 ADVICE = "\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
+ROCM_ADVICE = ADVICE.replace("CUDA", "HIP")
 
 
 @pytest.mark.parametrize(
@@ -28,6 +29,10 @@ ADVICE = "\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\
         (torch.OutOfMemoryError("CUDA out of memory"), None),
         (torch.AcceleratorError(f"CUDA error: device-side assert triggered{ADVICE}"), None),
         (torch.AcceleratorError(f"CUDA error: an illegal memory access was encountered{ADVICE}"), None),
+        (torch.AcceleratorError(f"CUDA error: unspecified launch failure{ADVICE}"), Cause.DEVICE),
+        (torch.AcceleratorError(f"HIP error: uncorrectable ECC error encountered{ROCM_ADVICE}"), Cause.DEVICE),
+        (torch.AcceleratorError(f"HIP error: unspecified launch failure{ROCM_ADVICE}"), None),
+        (torch.AcceleratorError(f"HIP error: invalid device function{ROCM_ADVICE}"), None),
         (ValueError("uncorrectable ECC error"), None),
     ],
     ids=lambda value: str(value)[:40],

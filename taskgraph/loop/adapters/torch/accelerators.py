@@ -14,16 +14,18 @@ _LONGEST_SEED = 1 << 32
 """A longer seed is one that PyTorch has drawn itself. It draws a shorter one in one of some billion processes."""
 
 _OF_PROGRAM = re.compile(
-    r"out of memory|device-side assert|illegal memory access|illegal instruction|misaligned address|no kernel image"
+    r"out of memory|device-side assert\b|illegal memory access|illegal instruction|misaligned address|no kernel image"
     r"|invalid (argument|configuration|device ordinal|usage)|too many resources|stream is capturing|during capture"
-    r"|Duplicate GPU",
+    r"|Duplicate GPU|invalid device function",
     re.IGNORECASE,
 )
-"""Errors of a device that a kernel or a call causes, on any host."""
+"""Errors of a device that a kernel or a call causes, on any host. Advice on "device-side assertions" is none."""
+_FAILED_LAUNCH = "unspecified launch failure"
+"""On ROCm this is how a failed assertion in a kernel shows, as for an index out of range."""
 _OF_HARDWARE = re.compile(
     r"uncorrectable (ECC|NVLink)|busy or unavailable|fallen off the bus|GPU is lost|unspecified launch failure"
-    r"|No (CUDA|HIP) GPUs are available|no CUDA-capable device|CUDA unknown error|CUDA driver initialization failed"
-    r"|system not yet initialized|unhandled cuda error",
+    r"|No (CUDA|HIP) GPUs are available|no (CUDA|ROCm)-capable device|CUDA unknown error"
+    r"|CUDA driver initialization failed|system not yet initialized|unhandled cuda error",
     re.IGNORECASE,
 )
 """Failures of a device that PyTorch may raise as a plain RuntimeError, or as an error of NCCL."""
@@ -37,8 +39,9 @@ def fault_in(error: BaseException) -> Cause | None:
     """Return what has failed if PyTorch raises an exception. None: the program."""
     if not isinstance(error, RuntimeError) or isinstance(error, torch.OutOfMemoryError):
         return None
-    text = str(error).partition("Compile with `TORCH_USE_CUDA_DSA`")[0]  # this advice speaks of device-side assertions
-    if _OF_PROGRAM.search(text):
+    text = str(error)
+    is_rocm = "HIP error" in text or torch.version.hip is not None
+    if _OF_PROGRAM.search(text) or (is_rocm and _FAILED_LAUNCH in text):
         return None
     if _OF_HARDWARE.search(text) or isinstance(error, getattr(torch, "AcceleratorError", ())):
         return Cause.DEVICE
