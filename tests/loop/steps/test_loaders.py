@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import importlib.util
+import multiprocessing
+import os
 import pickle
 import random
+import signal
 import subprocess
 import sys
 
@@ -183,6 +186,37 @@ def test_a_data_set_that_changes_as_it_is_read_is_read_again(tmp_path):
     """
     done = survives(tmp_path, DATA + loop, "step 11")
     assert "loads 11 batches again, because it changes its pool" in done.stderr
+
+
+class Decoding(torch.utils.data.Dataset):
+    """Starts a program for each sample, and ends it by the signal that the sample names."""
+
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, at):
+        with subprocess.Popen(["sleep", "20"]) as decoder:
+            decoder.send_signal([signal.SIGTERM, signal.SIGUSR1][at])
+            return decoder.wait()
+
+
+def test_the_children_of_a_worker_get_their_signals():
+    load_adapters()
+    assert [int(status) for status in DataLoader(Decoding(), num_workers=1)] == [-signal.SIGTERM, -signal.SIGUSR1]
+
+
+def test_a_worker_outlives_the_signals_of_a_batch_system_but_its_rank_can_end_it():
+    load_adapters()
+    others = set(multiprocessing.active_children())
+    batches = iter(DataLoader(range(20), num_workers=1))
+    next(batches)
+    (worker,) = set(multiprocessing.active_children()) - others
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        os.kill(worker.pid, number)
+    assert [int(next(batches)) for _ in range(8)] == list(range(1, 9))
+    worker.terminate()
+    worker.join(60)
+    assert worker.exitcode == 0
 
 
 @pytest.mark.soak

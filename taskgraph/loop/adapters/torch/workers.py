@@ -11,16 +11,19 @@ import collections
 import io
 import itertools
 import logging
+import multiprocessing
 import os
 import pickle
 import random
 import signal
-import sys
 import threading
 import types
+import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
@@ -42,7 +45,8 @@ _LONGEST_LOG = 16 << 20
 def say_reloading(count: int, why: str) -> None:
     """Tell the user why a resume takes long. One rank speaks for all."""
     if count and os.environ.get("RANK", "0") == "0":
-        print(f"taskgraph: a DataLoader loads {count} batches again, because {why}", file=sys.stderr, flush=True)
+        with suppress(OSError):  # nobody reads it any more
+            os.write(2, f"taskgraph: a DataLoader loads {count} batches again, because {why}\n".encode())
 
 
 def checksum_of_batch(batch: object) -> int:
@@ -66,12 +70,13 @@ def _leaves(value: Any, levels: int) -> Iterator[object]:
 class _InWorker:
     """The `worker_init_fn` and the `collate_fn` of the workers, around those of the program."""
 
-    def __init__(self, loader: Any, states: list[bytes | None]) -> None:
+    def __init__(self, loader: Any, states: list[bytes | None], terminated: Connection) -> None:
+        self._terminated = terminated
         self._init, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
         self._generators = SourceParts(None)
 
     def init(self, worker: int) -> None:
-        _leave_signals_to_rank()
+        _leave_signals_to_rank(self._terminated)
         if self._init is not None:
             self._init(worker)
         self._generators = SourceParts((torch.utils.data.get_worker_info().dataset, self._collate), iterators=False)
@@ -89,24 +94,46 @@ class _InWorker:
         return batch, torch.utils.data.get_worker_info().id, state, checksum_of_batch(batch)
 
 
-def _leave_signals_to_rank() -> None:
+def _leave_signals_to_rank(terminated: Connection) -> None:
     """Let a worker outlive a signal to all processes, by which a batch system asks for a checkpoint.
 
-    Its death would raise an exception in the rank. The rank itself ends it by SIGTERM, so the sender counts.
+    Its death would raise an exception in the rank. The signals are handled, because a program that the worker starts
+    would inherit them if they were blocked or ignored. A handler cannot tell the sender, so the rank itself ends the
+    worker through a pipe: see `_terminate`.
     """
-    numbers, rank = {signal.SIGTERM, signal.SIGUSR1}, torch.multiprocessing.parent_process().pid
+    numbers = {signal.SIGTERM, signal.SIGUSR1}
 
     def wait() -> None:
-        while signal.sigwaitinfo(numbers).si_pid != rank:
-            pass
+        terminated.poll(None)  # nobody reads it, so all workers see it
         os._exit(0)
+
+    def block() -> None:  # Python drops the signals that a forked child gets before it has changed its handlers
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
     def unblock() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-    os.register_at_fork(after_in_child=unblock)
-    threading.Thread(target=wait, name="taskgraph-signals", daemon=True).start()
+    def restore_defaults() -> None:
+        for number in numbers:
+            if signal.getsignal(number) is _ignore:
+                signal.signal(number, signal.SIG_DFL)
+        unblock()
+
+    for number in numbers:
+        signal.signal(number, _ignore)
+        signal.siginterrupt(number, False)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore_defaults)
+    threading.Thread(target=wait, name="taskgraph-terminate", daemon=True).start()
+
+
+def _ignore(number: int, frame: types.FrameType | None) -> None:
+    """Do nothing about a signal."""
+
+
+def _terminate(process: Any, pipe: tuple[Connection, Connection]) -> None:
+    """End the workers of an iterator, in place of the ``terminate`` of one. PyTorch and Python always end them all."""
+    pipe[1].send_bytes(b"")  # this process holds the other end too, so that the write cannot fail
+    process.__class__.terminate(process)  # a worker that is still starting does not watch the pipe yet
 
 
 @dataclass
@@ -179,8 +206,11 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
         self._start_workers()
 
     def _start_workers(self, **attributes: object) -> None:
-        own = _InWorker(self.loader, list(self.progress.states))
+        pipe = multiprocessing.Pipe(duplex=False)
+        own = _InWorker(self.loader, list(self.progress.states), pipe[0])
         super().__init__(_Changed(self.loader, worker_init_fn=own.init, collate_fn=own.collate, **attributes))
+        for worker in self._workers:  # at its exit `multiprocessing` calls `_popen` directly
+            worker._popen.terminate = partial(_terminate, weakref.proxy(worker._popen), pipe)
         self._index_sampler = self.loader._index_sampler
 
     def __len__(self) -> int:
