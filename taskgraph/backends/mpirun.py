@@ -31,6 +31,11 @@ _NAMES_HOSTS = re.compile(r"PBS_NODEFILE|LSB_\w+|PE_HOSTFILE|(PRTE|OMPI)_MCA_\w*
 # Options with which the user says where ranks run.
 _PLACES_RANKS = re.compile(r"oversubscribe|map-by|host|rankfile", re.IGNORECASE)
 
+_SRUN_PLACES_RANKS = re.compile(
+    r"(^| )(-[Nwx]|--(nodes|nodelist|nodefile|exclude|ntasks-per-)|(-m ?|--distribution[= ])(cyclic|plane|arbitrary))"
+)
+_SRUN_IN_BLOCKS = re.compile(r"(^| )(-m ?|--distribution[= ])(block|\*)")
+
 # Variables of the user's environment that a job needs on every host. Open MPI forwards only those named with -x.
 _PASSED_ON = re.compile(
     r"TASKGRAPH_(?!NODE$)\w+|PYTHON\w+|(OMP|OPENBLAS|MKL|NUMEXPR)_NUM_THREADS|VIRTUAL_ENV"
@@ -212,16 +217,37 @@ _node_files: list[int] = []
 
 
 def srun_line(
-    srun: str, ranks_of: Mapping[str, int], threads: int, options: Sequence[str], program: Sequence[str]
+    srun: str,
+    ranks_of: Mapping[str, int],
+    cpus_per_rank: int | None,
+    options: Sequence[str],
+    program: Sequence[str],
+    *,
+    in_order: bool = False,
 ) -> list[str]:
-    """Return the command by which Slurm itself starts ranks. Each death ends all of them."""
+    """Return the command by which Slurm itself starts ranks. Each death ends all of them.
+
+    Parameters
+    ----------
+    cpus_per_rank
+        A number confines the ranks to so many CPUs, since ``--cpus-per-task`` implies ``--exact``. None: they may use
+        all CPUs of the job.
+    in_order
+        Whether the ranks must be numbered in the order of `ranks_of`. By itself Slurm takes the order of its
+        configuration, and from version 26.05 on that of the network's topology.
+    """
     counts = set(ranks_of.values())
-    if len(counts) == 1:
+    lists_ranks = in_order and len(ranks_of) > 1 and not _SRUN_PLACES_RANKS.search(" ".join(options))
+    if lists_ranks and _SRUN_IN_BLOCKS.search(" ".join(options)):  # the list has blocks too, and the last option counts
+        options = [*options, "--distribution=arbitrary"]
+    if len(counts) == 1 and not lists_ranks:
         places = [f"--nodes={len(ranks_of)}", f"--nodelist={','.join(ranks_of)}", f"--ntasks-per-node={counts.pop()}"]
     else:
         each_rank = [host for host, ranks in ranks_of.items() for _ in range(ranks)]
         places = ["--distribution=arbitrary", f"--nodelist={_node_list(each_rank)}"]
-    ours = ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", f"--cpus-per-task={threads}"]
+    ours = ["--overlap", "--kill-on-bad-exit=1", "--export=ALL"]
+    if cpus_per_rank is not None:
+        ours.append(f"--cpus-per-task={cpus_per_rank}")
     return [srun, *ours, f"--ntasks={sum(ranks_of.values())}", *places, *options, *program]
 
 
@@ -263,7 +289,19 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
     if launcher.survives_ranks and where.hosts > 1:
         words += _KEEP_SILENT_HOSTS
         words += ["--prtemca", "plm_slurm_args", _srun(where)] if where.in_slurm else []
+    if where.in_slurm and where.hosts > 1:
+        words += _wrapped_daemons(launcher, option_text, environ)
     return words
+
+
+def _wrapped_daemons(launcher: Launcher, option_text: str, environ: Mapping[str, str]) -> list[str]:
+    """Return the options by which the daemons outlive Slurm's SIGTERM, unless the user starts them in another way."""
+    if not launcher.survives_ranks or re.search("launch.agent", " ".join([option_text, *environ])):
+        return []
+    agent = [sys.executable, "-I", "-S", str(Path(__file__).with_name("daemon_wrapper.py")), "prted"]
+    if any(" " in word for word in agent):  # Open MPI splits the command at spaces, and knows no quotes
+        return []
+    return ["--prtemca", "prte_launch_agent", " ".join(agent)]
 
 
 def _binding(where: Where, option_text: str, *, is_here: bool) -> list[str]:

@@ -23,7 +23,10 @@ _PR_SET_PDEATHSIG = 1
 # between fork and exec if the parent has other threads.
 _TIED = """
 import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)
+libc = ctypes.CDLL(None)
+libc.prctl(1, 9)
+if os.getsid(0) == os.getpid():  # no terminal can hang up on it, so SIGHUP is meant: take the default action
+    libc.signal(1, None)
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """

@@ -9,13 +9,14 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.backends.addresses import takes_connection
+from taskgraph.backends.mpi_version import Mpi
 from taskgraph.backends.processes import blocked
 from taskgraph.errors import UsageError
 
@@ -23,6 +24,7 @@ _ASK_S = 30.0
 _ANSWER_S = 3.0
 _SLURMD_PORT = 6818
 _LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
+_ENDED_BY_SLURM = ("TimeLimit", "NodeDown")
 _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
 
 
@@ -70,6 +72,12 @@ def allocation(environ: Mapping[str, str]) -> Allocation | None:
     return Allocation(job_id(environ), slots, int(cores) if cores.isdigit() else max(counts))
 
 
+def cpus_of_hosts(hosts: Iterable[str], environ: Mapping[str, str]) -> dict[str, int]:
+    """Return how many CPUs the job has on each host, given all its hosts in Slurm's order. Empty: not known."""
+    counts = environ.get("SLURM_JOB_CPUS_PER_NODE")
+    return dict(zip(hosts, expand_counts(counts), strict=False)) if counts else {}
+
+
 def find_srun(environ: Mapping[str, str]) -> str:
     """Return the path of ``srun``. Raises UsageError."""
     found = shutil.which("srun", path=environ.get("PATH"))
@@ -105,17 +113,25 @@ def _numbers(ranges: str) -> list[str]:
     return [str(number).zfill(len(one[0])) for one in ends for number in range(int(one[0]), int(one[-1]) + 1)]
 
 
-def mpi_option(mpi: str, environ: Mapping[str, str]) -> list[str]:
-    """Return the option by which srun connects the ranks of an MPI, if the site has chosen none.
+def mpi_option(mpi: Mpi, environ: Mapping[str, str]) -> list[str]:
+    """Return the option by which srun connects the ranks of an MPI, unless the site's default does that.
 
     Without one, each rank would be a job of its own.
     """
+    if "SLURM_MPI_TYPE" in environ:
+        return []
     with suppress(UsageError):
         default = re.search(r"^MpiDefault\s*=\s*(\S+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
-        if "SLURM_MPI_TYPE" in environ or default is None or default[1] not in ("none", "(null)"):
+        if default is None or _connects(default[1], mpi):
             return []
     is_cray = "CRAY_MPICH_VERSION" in environ
-    return [f"--mpi={'pmix' if mpi == 'Open MPI' else 'cray_shasta' if is_cray else 'pmi2'}"]
+    return [f"--mpi={'pmix' if mpi.name == 'Open MPI' else 'cray_shasta' if is_cray else 'pmi2'}"]
+
+
+def _connects(plugin: str, mpi: Mpi) -> bool:
+    if mpi.name == "Open MPI" and int(mpi.version.split(".")[0]) >= 5:  # it has dropped PMI-1 and PMI-2
+        return plugin.startswith("pmix")
+    return plugin not in ("none", "(null)")
 
 
 def expand_counts(text: str) -> list[int]:
@@ -193,6 +209,40 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
     except UsageError as error:  # an invalid id: the job ended long ago
         return BatchState.OVER if "Invalid job id" in str(error) else BatchState.RUNS
     return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS
+
+
+def was_cancelled(environ: Mapping[str, str]) -> bool:
+    """Return True if somebody has cancelled the batch job. A requeue would bring it back.
+
+    Raises
+    ------
+    UsageError
+        Slurm does not answer.
+    """
+    return shows_cancellation(_fields({**environ, "SLURM_TIME_FORMAT": "%s"}), environ.get("SLURM_RESTART_COUNT", "0"))
+
+
+def shows_cancellation(fields: Mapping[str, str], restarts: str) -> bool:
+    """Return True if the fields of ``scontrol show job`` are those of a job that ``scancel`` is ending.
+
+    As long as the batch script runs, the state is ``COMPLETING`` whatever ends the job, and the signal is SIGTERM. So a
+    cancellation is an end for which Slurm shows no reason of its own.
+
+    Parameters
+    ----------
+    fields
+        With times in seconds since 1970.
+    restarts
+        How often the job had been requeued when this run began.
+    """
+    if fields.get("JobState") in _LIVES or fields.get("Restarts", restarts) != restarts:
+        return False
+    if fields.get("Reason") in _ENDED_BY_SLURM:
+        return False
+    # Slurm sets PreemptTime when the grace time begins, and again when it ends the job. `scancel` within the grace time
+    # sets only EndTime. The two come from separate readings of the clock.
+    preempted, ended = fields.get("PreemptTime", ""), fields.get("EndTime", "")
+    return not (preempted.isdecimal() and ended.isdecimal() and int(ended) - int(preempted) <= 1)
 
 
 def seconds_left(environ: Mapping[str, str]) -> float:

@@ -9,13 +9,20 @@ from collections.abc import Mapping, Sequence
 from taskgraph.backends import slurm
 
 # Each launcher has its own names: those of Open MPI come first, then those of Hydra, then those of srun.
+# srun has no variable for the ranks of this host, only a list for all hosts, such as "4(x2),2".
 # The arguments are the address, the port, the limit of relaunches, the ranks of each host, and "in turn" or nothing.
 _SCRIPT = """\
 export MASTER_ADDR="$1" MASTER_PORT="$2" TORCHELASTIC_MAX_RESTARTS="$3"
 export RANK="${OMPI_COMM_WORLD_RANK:-${PMI_RANK:-$SLURM_PROCID}}"
 export WORLD_SIZE="${OMPI_COMM_WORLD_SIZE:-${PMI_SIZE:-$SLURM_NTASKS}}"
 export LOCAL_RANK="${OMPI_COMM_WORLD_LOCAL_RANK:-${MPI_LOCALRANKID:-$SLURM_LOCALID}}"
-export LOCAL_WORLD_SIZE="${OMPI_COMM_WORLD_LOCAL_SIZE:-${MPI_LOCALNRANKS:-${SLURM_STEP_TASKS_PER_NODE%%[(,]*}}}"
+host=0 of_srun=
+for entry in $(IFS=,; echo $SLURM_STEP_TASKS_PER_NODE); do
+[ "$host" -gt "${SLURM_NODEID:-0}" ] || of_srun="${entry%%[(]*}"
+case "$entry" in *x*) hosts="${entry#*x}";; *) hosts=1;; esac
+host=$((host + ${hosts%[)]}))
+done
+export LOCAL_WORLD_SIZE="${OMPI_COMM_WORLD_LOCAL_SIZE:-${MPI_LOCALNRANKS:-$of_srun}}"
 export ROLE_NAME=default ROLE_RANK="$RANK" ROLE_WORLD_SIZE="$WORLD_SIZE" GROUP_RANK=0 GROUP_WORLD_SIZE=0
 end=0 run="${TASKGRAPH_SUPERVISED#*:}"
 for ranks in $4; do
@@ -28,7 +35,8 @@ export TORCHELASTIC_RUN_ID="${run%%:*}" TORCHELASTIC_RESTART_COUNT="${TASKGRAPH_
 shift 5; exec "$@"
 """.strip().replace("do\n", "do ").replace("\n", "; ")  # fmt: skip
 
-_IN_TURN = re.compile(r"map-by node|bynode|cyclic|(^| )-rr\b")
+# Only the first part of srun's distribution is about hosts: "block:cyclic" is cyclic over the sockets of each.
+_IN_TURN = re.compile(r"map-by node|bynode|(-m ?|--distribution[= ])cyclic|(^| )-rr\b")
 
 
 def as_under_torchrun(

@@ -15,9 +15,11 @@ from taskgraph.backends import slurm
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import refuse_unknown
+from taskgraph.console.log import say
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.supervisor.launch import Launch
+from taskgraph.runtime.supervisor.standard_output import relayed_output
 from taskgraph.runtime.supervisor.supervisor import Supervisor
 
 
@@ -79,7 +81,7 @@ LAUNCHER = click.option(
 )
 @click.option("--checkpoint", metavar="PLACE", help="Path or URL of the checkpoints. Sets TASKGRAPH_CHECKPOINT.")
 @click.option("--record", metavar="FILE.json|DIR", help="Keep the record of the run there. Sets TASKGRAPH_RECORD.")
-@click.option("--requeue", is_flag=True, help="Let Slurm queue the job again if it stopped early, with a checkpoint.")
+@click.option("--requeue", is_flag=True, help="Let Slurm queue the job again after a stop, but not after scancel.")
 @TORCH
 @click.option("--stop-after", metavar="TIME", type=Seconds(), help="Stop with a checkpoint after: 90s, 2h.")
 @ULFM
@@ -139,22 +141,31 @@ def run(
         if dry_run:
             line = launch.command(launch.first).line
             for text in _described(launch):
-                _say(text)
+                say(text)
             click.echo(shlex.join(line))
             return
-        supervisor = Supervisor(launch, relaunches, _say, replaces=not no_replace, hang_timeout_s=hang_timeout)
+        supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
         if stop_after is not None:
             timer = threading.Timer(stop_after, supervisor.receive, [signal.SIGUSR1])
             timer.daemon = True
             timer.start()
-        status = supervisor.run()
+        with relayed_output():
+            status = supervisor.run()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user
         if requeue and is_unfinished and (allocation := launch.allocation) is not None:
-            _say(f"Slurm queues job {allocation.job} again")
-            slurm.requeue(allocation.job, os.environ, supervisor.broken_hosts)
+            _requeue(allocation.job, supervisor.broken_hosts)
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error
     sys.exit(status)
+
+
+def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
+    # Slurm is asked only now: the job may have been cancelled while it wrote its checkpoint.
+    if slurm.was_cancelled(os.environ):
+        say(f"job {job} was cancelled, and is not queued again: submit it anew to resume")
+        return
+    say(f"Slurm queues job {job} again")
+    slurm.requeue(job, os.environ, broken_hosts)
 
 
 def _described(launch: Launch) -> Iterator[str]:
@@ -168,7 +179,3 @@ def _described(launch: Launch) -> Iterator[str]:
 
 def _counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
-
-
-def _say(text: str) -> None:
-    click.echo(f"taskgraph: {text}", err=True)

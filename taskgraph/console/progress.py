@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, TextIO
 
+from taskgraph.console.log import discard_standard_error
 from taskgraph.ids import Epoch
 
 if TYPE_CHECKING:
@@ -146,6 +147,8 @@ class Progress:
         except Exception as error:  # the launcher has ended, or the stream was closed or replaced by the user
             log.debug("progress is off: %s", error)
             self._mode = "off"
+            if isinstance(error, BrokenPipeError) and self._stream is sys.stderr:
+                discard_standard_error()
 
 
 def _has_room(stream: TextIO) -> bool:

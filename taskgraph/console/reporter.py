@@ -13,6 +13,7 @@ from taskgraph.backends.launcher import Launched, launchers, survives, terminal
 from taskgraph.backends.processes import Process
 from taskgraph.config import Config
 from taskgraph.console.closing import cost_of_relaunch, long_boundary, summary
+from taskgraph.console.log import discard_standard_error
 from taskgraph.console.progress import Progress
 from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.attempts import failures_before
@@ -236,6 +237,8 @@ class Reporter:
         try:
             sys.stderr.write(text + "\n")  # a single write, because other ranks may write too
             sys.stderr.flush()
+        except BrokenPipeError:
+            discard_standard_error()
         except Exception as error:  # the launcher has ended, or the stream was closed or replaced by the user
             log.warning("cannot write to stderr: %s; the message was: %s", error, text)
 

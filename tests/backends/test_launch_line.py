@@ -247,6 +247,22 @@ def test_slurm_is_asked_about_one_task_of_an_array_and_queues_only_that_again(tm
     assert asked == {f"-o show job {job}", f"requeue {job}"}
 
 
+@pytest.mark.parametrize(
+    ("shown", "is_cancelled"),
+    [
+        ("JobState=COMPLETING Reason=None PreemptTime=None EndTime=500", True),
+        ("JobState=COMPLETING Reason=None PreemptTime=480 EndTime=500", True),
+        ("JobState=COMPLETING Reason=None PreemptTime=500 EndTime=500", False),
+        ("JobState=COMPLETING Reason=TimeLimit PreemptTime=None EndTime=500", False),
+        ("JobState=COMPLETING Reason=BeginTime Restarts=1", False),
+        ("JobState=RUNNING Reason=None PreemptTime=None EndTime=620", False),
+    ],
+    ids=["scancel", "scancel in the grace time", "preemption", "time limit", "requeued by Slurm", "warning"],
+)
+def test_a_job_counts_as_cancelled_if_it_ends_and_slurm_has_no_reason_of_its_own(shown, is_cancelled):
+    assert slurm.shows_cancellation(dict(field.split("=") for field in shown.split()), "0") is is_cancelled
+
+
 def test_the_threads_of_a_rank_do_not_share_one_core():
     def line(**where):
         return " ".join(launch_line(OPEN_MPI_5, Where(ranks=4, cores=8, hosts=2, **where), [], ["p"], {}))

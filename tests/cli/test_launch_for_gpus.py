@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from taskgraph.backends import slurm
 from taskgraph.backends.launcher import warn_of_lone_tasks
 from taskgraph.backends.mpi_version import Mpi, identify
+from taskgraph.backends.mpirun import srun_line
 from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.cli.main import main
 from taskgraph.runtime.supervisor.launch import Launch
@@ -40,6 +41,41 @@ def test_a_rank_has_the_variables_of_torchrun():
     assert "TORCHELASTIC_USE_AGENT_STORE" not in found  # rank 0 has to start the store
     assert variables(3, {"a": 2, "b": 2, "c": 1}, ["--map-by", "node"])["GROUP_RANK"] == "0"
     assert variables(3, {"localhost": 4, "b": 1})["MASTER_ADDR"] == socket.gethostname()
+
+
+def test_under_srun_each_host_has_its_own_number_of_ranks_and_cyclic_sockets_move_none():
+    command = as_under_torchrun(["/usr/bin/env"], {"a": 4, "b": 4, "c": 2, "d": 3}, ["-m", "block:cyclic"], 9, {})
+    found = []
+    for host, rank in enumerate([1, 4, 9, 12]):
+        environ = {"SLURM_STEP_TASKS_PER_NODE": "4(x2),2,3", "SLURM_NODEID": str(host), "SLURM_PROCID": str(rank)}
+        lines = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60, check=True).stdout
+        of_rank = dict(line.split("=", 1) for line in lines.splitlines())
+        found.append((of_rank["GROUP_RANK"], of_rank["LOCAL_WORLD_SIZE"]))
+    assert found == [("0", "4"), ("1", "4"), ("2", "2"), ("3", "3")]
+
+
+def test_srun_gets_the_host_of_each_rank_if_their_order_matters_and_the_user_has_chosen_none():
+    def words(*options):
+        return srun_line("srun", {"b": 2, "a": 2}, None, options, ["train"], in_order=True)
+
+    assert {"--distribution=arbitrary", "--nodelist=b,b,a,a"} <= set(words())
+    assert words("-m", "block:cyclic")[-2] == "--distribution=arbitrary"
+    assert "--distribution=arbitrary" not in words("--distribution=cyclic")
+
+
+@pytest.mark.parametrize(
+    ("default", "version", "options"),
+    [
+        ("pmi2", "5.0.8", ["--mpi=pmix"]),
+        ("pmix_v4", "5.0.8", []),
+        ("pmi2", "4.1.4", []),
+        ("none", "4.1.4", ["--mpi=pmix"]),
+    ],
+)
+def test_the_default_of_a_site_stays_only_if_it_connects_the_ranks(tmp_path, default, version, options):
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\necho 'MpiDefault = {default}'\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    assert slurm.mpi_option(Mpi("Open MPI", version), {"PATH": str(tmp_path)}) == options
 
 
 def line(environ=None, **options):

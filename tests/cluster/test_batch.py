@@ -135,3 +135,21 @@ def test_slurm_takes_a_generated_script_and_the_threads_of_a_rank_have_several_c
     job = lab.submit(script)
     lab.wait_for(lambda: lab.state(job) in ("COMPLETED", "FAILED"), "the job ends", LIMIT_S)
     assert [min(int(word), 2) for word in out.read_text().split()] == [2, 2, 2, 2], out.read_text()
+
+
+@pytest.mark.parametrize("asked", [[], ["--cpus-per-task=1"]], ids=["no number of CPUs", "one CPU each"])
+def test_under_srun_the_ranks_of_torch_have_all_cpus_and_rank_0_is_at_the_masters_address(
+    lab: Lab, submit: Callable[..., Batch], asked: list[str]
+):
+    """Slurm by itself would number the ranks from n1 on."""
+    report = (
+        'echo "rank $RANK $(hostname) $MASTER_ADDR $GROUP_RANK $LOCAL_WORLD_SIZE'
+        ' $(scontrol -o show step $SLURM_JOB_ID.$SLURM_STEP_ID | grep -o " CPUs=[0-9]*")"'
+    )
+    command = [sys.executable, "-m", "taskgraph", "run", "--torch", "--launcher", "srun", "--host", "n2:2,n1:2"]
+    job = submit([*command, "--", "sh", "-c", report], "--nodelist=n1,n2", "--ntasks-per-node=2", "--exclusive", *asked)
+    assert job.finish() == "COMPLETED", job.text()
+    found = sorted(line.split()[1:] for line in job.text().splitlines() if line.startswith("rank "))
+    hosts = ["n2", "n2", "n1", "n1"]
+    wanted = [[str(rank), host, lab.address("n2"), str(rank // 2), "2", "CPUs=8"] for rank, host in enumerate(hosts)]
+    assert found == wanted, job.text()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
-import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.loop.resume.clocks import is_reading
 from taskgraph.loop.state import random_state
@@ -293,7 +293,7 @@ class _Redrawn(Items):
         if not isinstance(loads(place), tuple):  # an earlier release has saved the state
             return _Stateful(self._source).resume(step, place)
         if step:
-            print(f"taskgraph: the loop draws {step} items again, because {self._why}", file=sys.stderr, flush=True)
+            say(f"the loop draws {step} items again, because {self._why}")
         return super().resume(step, place)
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from taskgraph._native.steps import Count
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.console import JobPosition
+from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.loop.resume.marks import Mark
@@ -308,7 +309,7 @@ class Session:
         now = time.monotonic()
         news = self._boundary_at and self.loss_limit.note(self._due_s, now - self._boundary_at, cost_s)
         if news and self.meetings.rank == 0:
-            print(f"taskgraph: {news}", file=sys.stderr, flush=True)
+            say(news)
         self._boundary_at = now
         # What else was spent at most doubles the time to the next boundary, since more of it accrues in that time.
         spent_s, self.spent_s = min(self.spent_s, cost_s), 0.0
@@ -361,7 +362,7 @@ class Session:
         self.watched.is_on_its_way_back = False
         if self.meetings.rank == 0:
             where = ", ".join(_where(loop.count) for loop in self.loops)
-            print(f"taskgraph: the program goes on at {where}", file=sys.stderr, flush=True)
+            say(f"the program goes on at {where}")
         self._warn_of_stale()
         self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
         if self._checked is not None:

@@ -19,6 +19,7 @@ from taskgraph.runtime.host.early_failures import take_failures
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.rescue import Allgather, rescue
+from taskgraph.runtime.supervisor.running import ignores_hangups
 
 _ANSWER = "taskgraph's errand: "
 _END_S = 5.0
@@ -56,7 +57,14 @@ def _send(errand: str, launch: Launch, plan: Plan, attempt: SupervisedAttempt) -
     line = tied(launch.command(answering, is_again=True, uses_steps=True, errand=program).line)
     environ = {**launch.environ, "TASKGRAPH_SUPERVISED": "", "SLURM_OVERLAP": "1"}
     with blocked(signal.SIGTERM), blocked(signal.SIGINT):
-        launcher = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, env=environ)
+        launcher = subprocess.Popen(
+            line,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environ,
+            start_new_session=ignores_hangups(),
+        )
     try:
         output, _ = launcher.communicate(timeout=limit_s)
     except subprocess.TimeoutExpired:

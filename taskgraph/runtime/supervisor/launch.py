@@ -238,10 +238,22 @@ class Launch:
         cores = self.allocation.cores * self._cores // (os.cpu_count() or 1)
         return max(plan.ranks_of.values()) * self._threads > cores
 
+    def _cpus_per_rank(self, allocation: slurm.Allocation, plan: Plan) -> int | None:
+        """Return how many CPUs srun gives each rank. None: all ranks may use all CPUs of the job."""
+        if not self.torch:
+            return self._threads if self._threads > 1 else None
+        if "SLURM_CPUS_PER_TASK" not in self.environ:
+            return None
+        # The workers of loaders need all CPUs, but srun may take the job's number from the environment. So the ranks
+        # ask for their shares of the host.
+        cpus = slurm.cpus_of_hosts(allocation.slots, self.environ)
+        shares = [cpus.get(host, 0) // ranks for host, ranks in plan.ranks_of.items()]
+        return max(min(shares), self._threads)
+
     @cached_property
     def _mpi_of_srun(self) -> list[str]:
         is_chosen = any(option.startswith("--mpi") for option in self.options)
-        return [] if is_chosen else slurm.mpi_option(built_with().name, self.environ)
+        return [] if is_chosen else slurm.mpi_option(built_with(), self.environ)
 
     @cached_property
     def _shows_steps(self) -> bool:
@@ -315,7 +327,8 @@ class Launch:
             if allocation is None:
                 raise UsageError("--launcher srun works only in a Slurm job: start it by sbatch or salloc")
             options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
-            line = srun_line(slurm.find_srun(self.environ), plan.ranks_of, self._threads, options, program)
+            srun, cpus_per_rank = slurm.find_srun(self.environ), self._cpus_per_rank(allocation, plan)
+            line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)
             return Command(line, False, where.is_crowded)
         ulfm = not (uses_steps or (self.torch and not self.ulfm) or self.without_ulfm)  # no process group survives
         line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)

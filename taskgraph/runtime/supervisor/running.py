@@ -2,6 +2,9 @@
 
 Batch systems send SIGTERM to all processes of a job at once, as terminals do SIGINT, and a launcher would kill the
 ranks before they have written a checkpoint. So the launcher runs with both blocked, and is ended by SIGHUP.
+
+Under ``nohup`` the launcher has a session of its own. It handles SIGHUP whatever it has inherited, so it must not get
+the one that a shell sends to the process group of the supervisor.
 """
 
 from __future__ import annotations
@@ -34,6 +37,11 @@ LEAVE_S = 5.0
 """How long processes may take to end by themselves, in seconds."""
 
 
+def ignores_hangups() -> bool:
+    """Return whether this process was started by ``nohup``, or in another way that ignores SIGHUP."""
+    return signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
 class Running:
     """Starts the launcher of an attempt. The kernel kills it when this thread ends.
 
@@ -52,7 +60,8 @@ class Running:
             environ["SLURM_OVERLAP"] = "1"
         self.started_at, self._memory_kills = time.time(), killed_for_memory()
         with blocked(signal.SIGTERM), blocked(signal.SIGINT), standard_input() as stdin:
-            self.launcher = subprocess.Popen(tied(command.line), env=environ, stdin=stdin)
+            line = tied(command.line)
+            self.launcher = subprocess.Popen(line, env=environ, stdin=stdin, start_new_session=ignores_hangups())
 
     @property
     def computes(self) -> bool:

@@ -25,6 +25,7 @@ from taskgraph.runtime.host.early_failures import take_failures
 from taskgraph.runtime.host.stale_runs import remove_stale_runs
 from taskgraph.runtime.host.start_cleanup import killed_ranks, wait_for_orphans
 from taskgraph.runtime.host.user_directory import shared_memory
+from taskgraph.runtime.keeper.guard import find_keepers
 from taskgraph.runtime.start import inheritance
 from taskgraph.runtime.supervisor.aftermath import Aftermath, LacksHosts
 from taskgraph.runtime.supervisor.attempt import Attempt
@@ -32,7 +33,7 @@ from taskgraph.runtime.supervisor.hang import HangWatch
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.replacement import Replacement
 from taskgraph.runtime.supervisor.requests import StopRequest
-from taskgraph.runtime.supervisor.running import LEAVE_S, Running
+from taskgraph.runtime.supervisor.running import LEAVE_S, Running, ignores_hangups
 from taskgraph.runtime.supervisor.sweeper import sweeping
 
 _LOOK_S, _HURRY_S, _PAUSE_S = 0.25, 0.05, 0.01
@@ -264,9 +265,14 @@ class Supervisor:
             self._retired.pop().end(1.0)
 
     def _wait_for_keepers(self, attempt: Attempt) -> None:
-        """Wait until the keepers of this machine have cleaned up."""
+        """Wait until the keepers of this machine have cleaned up, or have been killed with the step of Slurm."""
+
+        def has_keepers() -> bool:
+            found = inheritance.directories(shared_memory(), attempt.supervisor_id)
+            return any(find_keepers(directory) for directory, _ in found)
+
         deadline = time.monotonic() + LEAVE_S
-        while any(inheritance.directories(shared_memory(), attempt.supervisor_id)) and time.monotonic() < deadline:
+        while has_keepers() and time.monotonic() < deadline:
             time.sleep(0.02)
 
     def _end_what_is_left(self, attempt: Attempt) -> None:
@@ -288,6 +294,8 @@ class Supervisor:
 
     def _install_handlers(self, undo: ExitStack) -> None:
         for number in {*STOPPING, *ENDING} - (set() if self._orchestrator is None else {signal.SIGTERM}):
+            if number == signal.SIGHUP and ignores_hangups():
+                continue
             before = signal.signal(number, self._on_signal)
             undo.callback(signal.signal, number, before)
 
