@@ -11,15 +11,15 @@ from typing import Any, Protocol
 from taskgraph.backends.launcher import Launched, detect, warn_of_lone_tasks
 from taskgraph.backends.mpi_finalize import finalize_postponed
 from taskgraph.config import Config, Placement, Resuming
-from taskgraph.console import Reporter
 from taskgraph.console.log import name_warnings
+from taskgraph.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.program.garbage import while_importing
 from taskgraph.program.inputs import describe
 from taskgraph.program.task import Task
 from taskgraph.program.topology import Linkage, Topology
 from taskgraph.protocol.faults import Draw, Fault, parse
-from taskgraph.runtime.alone import run_alone
 from taskgraph.runtime.checkpoints.same_name import has_finished, numbered
 from taskgraph.runtime.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.runtime.state.replicas import JobDefinition
@@ -195,10 +195,13 @@ class Job:
         reporter = self._reporter(launched)
         with finalize_postponed():
             if launched is None:
+                from taskgraph.runtime.alone import run_alone
+
                 warn_of_lone_tasks(os.environ)
                 status = run_alone(program, reporter)
             else:
-                from taskgraph.runtime.rank.rank import run_rank
+                with while_importing():
+                    from taskgraph.runtime.rank.rank import run_rank
 
                 status = run_rank(program, reporter)
         if not status:

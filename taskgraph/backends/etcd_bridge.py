@@ -14,6 +14,7 @@ from __future__ import annotations
 import ast
 import importlib
 import importlib.util
+import re
 import sys
 import threading
 from pathlib import Path
@@ -21,8 +22,11 @@ from types import ModuleType
 from typing import Any
 
 from taskgraph.errors import UsageError
+from taskgraph.program.garbage import while_importing
 
 _STEMS = ("kv", "auth", "rpc")  # in the order of their imports
+# The argument has a line of its own. Parsing the whole file would cost each rank and keeper as much as importing gRPC.
+_SERIALIZED = re.compile(r"^ *serialized_pb=(.*?),?$", re.MULTILINE)
 _one_at_a_time = threading.Lock()
 
 
@@ -40,7 +44,8 @@ def load() -> Any:
         loaded = sys.modules.get("etcd3.etcdrpc")
         if loaded is not None and hasattr(loaded, "KVStub"):
             return loaded
-        return _import(_package_directory())
+        with while_importing():
+            return _import(_package_directory())
 
 
 def _package_directory() -> Path:
@@ -83,17 +88,12 @@ def _import_stubs(package: Path) -> ModuleType:
 
 
 def _serialized_descriptor(source: Path) -> bytes | None:
-    """Find the argument ``serialized_pb`` of the call of ``FileDescriptor``. The source is parsed, not executed."""
+    """Find the argument ``serialized_pb`` of the call of ``FileDescriptor``. The source is not executed."""
     try:
-        tree = ast.parse(source.read_text(encoding="utf-8"))
-    except OSError:
+        found = _SERIALIZED.search(source.read_text(encoding="utf-8"))
+        return _literal(ast.parse(found[1], mode="eval").body) if found else None
+    except (OSError, SyntaxError):
         return None
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "FileDescriptor":
-            for keyword in node.keywords:
-                if keyword.arg == "serialized_pb":
-                    return _literal(keyword.value)
-    return None
 
 
 def _literal(node: ast.expr) -> bytes | None:
@@ -108,14 +108,13 @@ def _literal(node: ast.expr) -> bytes | None:
 
 
 def _modules(descriptors: dict[str, bytes]) -> list[ModuleType]:
-    from google.protobuf import descriptor_pb2, descriptor_pool
+    from google.protobuf import descriptor_pool
 
     pool = descriptor_pool.DescriptorPool()
     modules = []
     for stem, raw in descriptors.items():
         pool.AddSerializedFile(raw)
-        name = descriptor_pb2.FileDescriptorProto.FromString(raw).name
-        modules.append(_module(f"etcd3.etcdrpc.{stem}_pb2", pool, pool.FindFileByName(name)))
+        modules.append(_module(f"etcd3.etcdrpc.{stem}_pb2", pool, pool.FindFileByName(f"{stem}.proto")))
     return modules
 
 

@@ -9,7 +9,6 @@ This module does not import gRPC, so that a keeper can start etcd first and impo
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import logging
 import os
@@ -19,13 +18,13 @@ import resource
 import shutil
 import signal
 import socket
-import ssl
 import subprocess
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from taskgraph.backends.addresses import connect_to_socket, endpoint
 from taskgraph.backends.etcd_access import EtcdAccess
@@ -34,6 +33,9 @@ from taskgraph.backends.launcher import LAUNCHERS_OWN
 from taskgraph.backends.processes import Process, alive, kill, tied, unbound
 from taskgraph.backends.tls import TlsFiles
 from taskgraph.errors import CoordinatorError, UsageError
+
+if TYPE_CHECKING:
+    import ssl
 
 
 def find_etcd() -> Path:
@@ -302,6 +304,8 @@ def _serves(child: subprocess.Popen[bytes], address: str, tls: TlsFiles, deadlin
 
 
 def _is_healthy(address: str, context: ssl.SSLContext | None, timeout_s: float) -> bool:
+    import http.client  # only the process that starts etcd needs it, and it imports `email` and `ssl`
+
     connection = http.client.HTTPConnection(_LOOPBACK, timeout=timeout_s)
     if context is not None:
         connection = http.client.HTTPSConnection(_LOOPBACK, _port(address), timeout=timeout_s, context=context)

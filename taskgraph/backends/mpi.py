@@ -17,17 +17,18 @@ from collections.abc import MutableMapping
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from taskgraph._native.channel import EpochRunner
 from taskgraph.backends.launcher import survives
 from taskgraph.backends.mpi_version import check
 from taskgraph.backends.processes import has_other_users
-from taskgraph.backends.transport import Handlers, Transport
 from taskgraph.config import Waiting
 from taskgraph.errors import UsageError
-from taskgraph.program.codec import Codec
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # the supervisor uses this module too, and these would import MPI and NumPy there
     from mpi4py.MPI import Intracomm
+
+    from taskgraph._native.channel import EpochRunner
+    from taskgraph.backends.transport import Handlers, Transport
+    from taskgraph.program.codec import Codec
 
 _VARIABLE = "OMPI_MCA_btl"
 _WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them

@@ -16,15 +16,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from taskgraph._native.mapped_file import MappedFile
 from taskgraph.backends.pages import Warming, in_background, populate, provide, remove
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
+
+if TYPE_CHECKING:  # a keeper opens slots and has no arrays, so NumPy is imported only where it is used
+    import numpy as np
+    from numpy.typing import NDArray
 
 BLOCK = 16 << 10
 """Bytes of a block. Measured: blocks of 8 to 32 KiB take the same time, 4 and 64 KiB more. Smaller ones send less."""
@@ -55,6 +56,8 @@ class Form:
     @classmethod
     def of(cls, state: Mapping[str, Any], *, is_open: bool = False) -> Form:
         """Return the form of protected state. Every value that is not an array counts as a byte string."""
+        import numpy as np
+
         arrays = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
         shapes = tuple([(name, array.dtype, array.shape, array.flags.c_contiguous) for name, array in arrays.items()])
         others = tuple([name for name in state if name not in arrays])
@@ -68,7 +71,9 @@ class Form:
 
 @lru_cache(64)  # most tasks of a job have the same form
 def _digest(shapes: tuple[tuple[str, np.dtype[Any], tuple[int, ...], bool], ...], others: tuple[str, ...]) -> int:
-    described = [(name, np.lib.format.dtype_to_descr(dtype), *rest) for name, dtype, *rest in shapes]
+    from numpy.lib.format import dtype_to_descr
+
+    described = [(name, dtype_to_descr(dtype), *rest) for name, dtype, *rest in shapes]
     text = repr((described, list(others))).encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 

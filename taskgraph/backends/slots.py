@@ -12,9 +12,7 @@ import os
 from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
-from typing import Any, TypeAlias
-
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
@@ -24,6 +22,9 @@ from taskgraph.backends.processes import Process, alive
 from taskgraph.backends.slot_file import SlotFiles, SlotMemory, StoredSnapshot
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.replication import SLOTS
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
 
 CAPACITY = 1 << 21
 """Maximum number of slots of a host. Only those that are used take memory."""

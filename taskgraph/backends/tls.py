@@ -9,10 +9,13 @@ from __future__ import annotations
 import datetime as dt
 import ipaddress
 import os
-import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import ssl
 
 _VALID_DAYS = 730
 _SKEW_DAYS = 1
@@ -74,6 +77,8 @@ class TlsFiles:
 
     def client(self) -> ssl.SSLContext:
         """Return the TLS context with which a client connects to the server."""
+        import ssl  # only jobs on several machines need it
+
         context = ssl.create_default_context(cafile=self.ca)
         context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
         context.load_cert_chain(self.client_cert, self.client_key)

@@ -2,39 +2,47 @@
 
 from __future__ import annotations
 
+from collections import UserDict
+from importlib import import_module
+from typing import Any
+
 import click
 
-from taskgraph.cli.batch import pbs, slurm
-from taskgraph.cli.chaos import chaos
-from taskgraph.cli.check import check
-from taskgraph.cli.checkpoint import checkpoint
-from taskgraph.cli.control import save, stacks, stop
-from taskgraph.cli.doctor import doctor
-from taskgraph.cli.kubernetes import kubernetes
-from taskgraph.cli.report import report
-from taskgraph.cli.run import run
-from taskgraph.cli.watch import status, top
 from taskgraph.console.log import name_warnings
+from taskgraph.program.garbage import while_importing
+
+_MODULES = {
+    "chaos": "taskgraph.cli.chaos",
+    "check": "taskgraph.cli.check",
+    "checkpoint": "taskgraph.cli.checkpoint",
+    "doctor": "taskgraph.cli.doctor",
+    "kubernetes": "taskgraph.cli.kubernetes",
+    "pbs": "taskgraph.cli.batch",
+    "report": "taskgraph.cli.report",
+    "run": "taskgraph.cli.run",
+    "save": "taskgraph.cli.control",
+    "slurm": "taskgraph.cli.batch",
+    "stacks": "taskgraph.cli.control",
+    "status": "taskgraph.cli.watch",
+    "stop": "taskgraph.cli.control",
+    "top": "taskgraph.cli.watch",
+}
+"""The module that defines each command, under the name of the command."""
 
 
-@click.group()
+class _Commands(UserDict[str, Any]):
+    """Imports a command when it is looked up, so that ``taskgraph run`` does not wait for all others."""
+
+    def __getitem__(self, name: str) -> Any:
+        found = self.data[name]
+        if not isinstance(found, str):
+            return found
+        with while_importing():
+            return getattr(import_module(found), name)
+
+
+@click.group(commands=_Commands(_MODULES))
 @click.version_option(package_name="taskgraph-mpi", prog_name="taskgraph", message="%(prog)s %(version)s")
 def main() -> None:
     """Run, test and inspect taskgraph jobs."""
     name_warnings()
-
-
-main.add_command(chaos)
-main.add_command(check)
-main.add_command(run)
-main.add_command(report)
-main.add_command(status)
-main.add_command(top)
-main.add_command(save)
-main.add_command(stop)
-main.add_command(stacks)
-main.add_command(doctor)
-main.add_command(slurm)
-main.add_command(pbs)
-main.add_command(kubernetes)
-main.add_command(checkpoint)

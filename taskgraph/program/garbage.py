@@ -23,6 +23,17 @@ def without_collections() -> Iterator[None]:
 
 
 @contextmanager
+def while_importing() -> Iterator[None]:
+    """Spare the collector the objects of the modules that are imported in this context. Nearly all live for ever."""
+    with without_collections():
+        yield
+        if not gc.get_freeze_count():  # else the program has frozen objects, and they have to stay so
+            # This moves all objects to the oldest generation at once. Two collections would take them there one by one.
+            gc.freeze()
+            gc.unfreeze()
+
+
+@contextmanager
 def without_full_collections() -> Iterator[None]:
     """Collect only young objects in this context. While the heap grows, each further quarter would cost a full one."""
     before = gc.get_threshold()

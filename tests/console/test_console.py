@@ -16,13 +16,13 @@ import pytest
 from jobs import job_of
 
 import taskgraph as tg
-from taskgraph.console import JobPosition, Progress, Reporter, failure
-from taskgraph.console.progress import BAR_EVERY_S, LINE_EVERY_S, Rate
-from taskgraph.console.reporter import failure_event, recovery, relaunch, slowdown, survival
+from taskgraph.console.progress import BAR_EVERY_S, LINE_EVERY_S, Progress, Rate
+from taskgraph.console.reporter import Reporter, failure, failure_event, recovery, relaunch, slowdown, survival
 from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 from taskgraph.runtime.rank.timeline import Recovered, Timeline
 
@@ -238,7 +238,12 @@ def test_threads_may_feed_it_together(stream):
 
 
 def test_rich_is_imported_only_when_a_bar_is_drawn():
-    code = "import sys; from taskgraph.console import Progress; Progress('lines').close(); print('rich' in sys.modules)"
+    code = """
+import sys
+from taskgraph.console.progress import Progress
+Progress("lines").close()
+print("rich" in sys.modules)
+"""
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout == "False\n"
 

@@ -28,7 +28,8 @@ from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.protocol.messages import Copy, Topic
 from taskgraph.protocol.replication import SLOTS
 from taskgraph.protocol.tree import tree_place
-from taskgraph.runtime.state.copies import END_BITS, committed_called_of, decode_copy, encode_copy, exit_status_of
+from taskgraph.runtime.state.copies import decode_copy, encode_copy
+from taskgraph.runtime.state.notes import END_BITS, committed_called_of, exit_status_of
 
 GENERATION = 3
 

@@ -16,7 +16,8 @@ from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.placement import Layout
-from taskgraph.runtime.state.copies import decode_copy, encode_copy, note
+from taskgraph.runtime.state.copies import decode_copy, encode_copy
+from taskgraph.runtime.state.notes import note
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.snapshot_interface import NoSnapshots
 from taskgraph.runtime.worker.control import NoControl

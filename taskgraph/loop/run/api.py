@@ -14,7 +14,7 @@ from typing import Any
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.config import Config, from_environment
-from taskgraph.console import JobPosition, Reporter
+from taskgraph.console.reporter import Reporter
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.job import Job
@@ -38,6 +38,7 @@ from taskgraph.loop.state.adapter import load_adapters
 from taskgraph.loop.state.patches import When
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.program.task_messenger import MOST_TASKS
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.host.supervised import SupervisedAttempt

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from importlib import metadata
 from pkgutil import iter_modules, resolve_name
 from typing import Any, NamedTuple, Protocol
 
@@ -23,6 +22,7 @@ from numpy.typing import NDArray
 from taskgraph._native.objects import PerType, forget_all
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.after_import import after_import
+from taskgraph.loop.state.entry_points import entry_points_of
 from taskgraph.loop.state.kind import Kind, Reduced
 from taskgraph.loop.state.origin import imported, own_work
 
@@ -433,7 +433,7 @@ def load_adapters() -> None:
         return
     if _num_modules < 0:
         with own_work():
-            _offers.extend((one.name, one.value) for one in metadata.entry_points(group=ENTRY_POINTS))
+            _offers.extend(entry_points_of(ENTRY_POINTS))
     _num_modules = len(sys.modules)
     for library, adapter in [one for one in _offers if sys.modules.get(one[0]) is not None]:
         if getattr(getattr(sys.modules[library], "__spec__", None), "_initializing", False):

@@ -12,8 +12,7 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
+from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary
 
 from taskgraph._native.objects import PerType
@@ -176,7 +175,7 @@ def _installed_from_sources(site: str) -> frozenset[str]:
         with own_work(), suppress(OSError, ValueError, KeyError):
             origin = json.loads(path.read_text(encoding="utf-8"))
             files = [row.partition(",")[0] for row in path.with_name("RECORD").read_text(encoding="utf-8").splitlines()]
-            is_here = "dir_info" in origin and os.path.isdir(url2pathname(urlsplit(origin["url"]).path))
+            is_here = "dir_info" in origin and os.path.isdir(unquote(urlsplit(origin["url"]).path))
             if is_here and not any(name.endswith(".so") for name in files):
                 found |= {name.partition("/")[0] for name in files if name.endswith(".py")}
     return frozenset(found)

@@ -17,7 +17,7 @@ from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi import open_communicator
 from taskgraph.config import Config, from_environment
-from taskgraph.console import Reporter
+from taskgraph.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.job import Job
 from taskgraph.program.inputs import ARGUMENTS

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from taskgraph._native.steps import Count
 from taskgraph.backends.rank_status import RankStatusTable
-from taskgraph.console import JobPosition
 from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, TaskId
@@ -39,6 +38,7 @@ from taskgraph.loop.steps.watched import WatchedProgram
 from taskgraph.program.framework import LARGE_STATE, Stored
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record.activity import counts_as
 from taskgraph.runtime.checkpoints.requests import Requests
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S

@@ -6,6 +6,7 @@ start-up time of a keeper, on a core that ranks wait for. An empty module with t
 
 from __future__ import annotations
 
+import gc
 import logging
 import signal
 import sys
@@ -24,9 +25,13 @@ def main(arguments: Sequence[str]) -> int:
     package = ModuleType("taskgraph")
     package.__path__ = [str(Path(__file__).resolve().parents[2])]
     sys.modules["taskgraph"] = package
-    from taskgraph.runtime.keeper.keeper import keep
+    from taskgraph.program.garbage import while_importing
+
+    with while_importing():
+        from taskgraph.runtime.keeper.keeper import keep
 
     keep(arguments[0])
+    gc.freeze()  # it has nothing to finalize, so Python's last collections need not look
     return 0
 
 

@@ -32,6 +32,7 @@ from taskgraph.backends.rank_status import OVER, RankStatusTable
 from taskgraph.backends.slots import SlotDir
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import SidecarId
+from taskgraph.program.garbage import while_importing
 from taskgraph.protocol import keeper_phases
 from taskgraph.protocol.ending import Ending, status_for_launcher
 from taskgraph.protocol.failover import Failover
@@ -104,7 +105,8 @@ class Keeper:
                 remove_stale_runs(self._directory.base)
         remove_empty_sessions(tempfile.gettempdir())
         remove_lone_segments()
-        import_module("taskgraph.backends.etcd")  # only now: importing gRPC takes longer than starting an etcd
+        with while_importing():
+            import_module("taskgraph.backends.etcd")  # only now: importing gRPC takes longer than starting an etcd
         with contextlib.suppress(OSError):  # the directory is gone or full
             write_atomically(self._directory.keeper_ready, "")
         for _ in range(_MOST_BUGS):

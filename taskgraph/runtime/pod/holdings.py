@@ -8,7 +8,7 @@ from taskgraph.backends.slots import SlotDir
 from taskgraph.protocol.pods import Held, PodRun
 from taskgraph.runtime.host.user_directory import shared_memory
 from taskgraph.runtime.start.inheritance import directories
-from taskgraph.runtime.state.host_snapshots import read_inventory
+from taskgraph.runtime.state.notes import read_inventory
 
 
 def holdings(run: PodRun | None, before: tuple[Held, ...]) -> tuple[Held, ...]:

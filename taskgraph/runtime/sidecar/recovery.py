@@ -30,7 +30,7 @@ from taskgraph.protocol.etcd_keys import (
 from taskgraph.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
 from taskgraph.protocol.history import History
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
-from taskgraph.runtime.state.host_snapshots import read_inventory
+from taskgraph.runtime.state.notes import read_inventory
 
 log = logging.getLogger(__name__)
 

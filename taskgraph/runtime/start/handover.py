@@ -11,7 +11,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.resume_after_relaunch import handovers
 from taskgraph.runtime.host.directory import HostDir
-from taskgraph.runtime.state.copies import committed_called_of
+from taskgraph.runtime.state.notes import committed_called_of
 from taskgraph.runtime.state.replicas import HandedOver
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.host.user_directory import shared_memory, user_files
 from taskgraph.runtime.keeper.etcd_keeping import EtcdKeeping
 from taskgraph.runtime.keeper.guard import find_keepers
-from taskgraph.runtime.state.host_snapshots import read_inventory
+from taskgraph.runtime.state.notes import read_inventory
 
 log = logging.getLogger(__name__)
 
@@ -138,6 +138,14 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
     for old in others:
         remove(old)
     return inherited
+
+
+def held_here(attempt: SupervisedAttempt) -> dict[Host, tuple[HostDir, KeeperSpec]]:
+    """Return the directories of this machine with snapshots that can be rescued, by host. They are of the last job."""
+    found = [one for one in directories(shared_memory(), attempt.supervisor_id) if one[0].slots.exists()]
+    jobs = {spec.attempt_id: spec.attempt.job for _, spec in found if spec.attempt is not None}
+    last = [(directory, spec) for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]
+    return {spec.host: (directory, spec) for directory, spec in last if spec.for_rescue and not directory.over.exists()}
 
 
 def look_at(directory: HostDir, attempt: SupervisedAttempt) -> InheritedSnapshots:

@@ -7,27 +7,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from taskgraph.backends.slot_delta import Delta, DeltaHead
-from taskgraph.ids import Epoch
 from taskgraph.protocol.inventory import NO_END, CommitPoint, SnapshotId
-
-END_BITS = 10
-"""The lowest bits of a snapshot's note hold the requested exit status plus 1, or 0 if no task requested the end."""
-
-
-def note(committed_called: Epoch, exit_status: int) -> int:
-    """Return the note of a snapshot: how far ``committed`` had been called, and the exit status requested."""
-    return committed_called << END_BITS | (exit_status + 1)
-
-
-def committed_called_of(noted: int) -> Epoch:
-    """Return the epoch up to which ``committed`` had been called."""
-    return noted >> END_BITS
-
-
-def exit_status_of(noted: int) -> int:
-    """Return the exit status that the task requested, or `NO_END`."""
-    return (noted & (1 << END_BITS) - 1) - 1
-
+from taskgraph.runtime.state.notes import exit_status_of
 
 _COMMIT_POINT = struct.Struct("<5q")
 

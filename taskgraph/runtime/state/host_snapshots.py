@@ -22,9 +22,9 @@ from taskgraph.protocol import messages as do
 from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History, in_current_history
-from taskgraph.protocol.inventory import CommitPoint, SnapshotId, SnapshotRange
+from taskgraph.protocol.inventory import CommitPoint, SnapshotId
 from taskgraph.runtime.state import copies
-from taskgraph.runtime.state.copies import END_BITS, committed_called_of, exit_status_of, note
+from taskgraph.runtime.state.notes import END_BITS, committed_called_of, exit_status_of, note
 from taskgraph.runtime.state.replicas import Replica, Replicas
 from taskgraph.runtime.state.task_files import TaskFiles
 
@@ -240,13 +240,3 @@ class HostSnapshots:
 def id_of(stored: StoredSnapshot) -> SnapshotId:
     """Return the identity of a snapshot in the protocol."""
     return SnapshotId(stored.task, stored.boundary, stored.generation, exit_status_of(stored.note))
-
-
-def read_inventory(slots: SlotDir) -> tuple[SnapshotRange, ...]:
-    """Return the complete snapshots of a host, for publication in etcd."""
-    return tuple(
-        [
-            SnapshotRange(range(first, first + count), boundary, generation, exit_status_of(note), calls_done)
-            for first, count, boundary, generation, note, calls_done in slots.table.whole_ranges()
-        ]
-    )

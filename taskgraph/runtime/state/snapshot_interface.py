@@ -13,7 +13,8 @@ from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
-from taskgraph.runtime.state.copies import END_BITS, ArrivedCopy
+from taskgraph.runtime.state.copies import ArrivedCopy
+from taskgraph.runtime.state.notes import END_BITS
 from taskgraph.runtime.state.replicas import Replica, Replicas
 
 

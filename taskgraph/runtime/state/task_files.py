@@ -11,7 +11,7 @@ from taskgraph.backends.slots import Refusal, SlotDir
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name
-from taskgraph.runtime.state.copies import committed_called_of
+from taskgraph.runtime.state.notes import committed_called_of
 from taskgraph.runtime.state.replicas import Replica
 
 

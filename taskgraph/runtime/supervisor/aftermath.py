@@ -16,9 +16,9 @@ from taskgraph.protocol.broken_hosts import RUNS, broken_hosts, first_failure, h
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import EndedAttempt, HostFailure
 from taskgraph.protocol.strength import is_same_host
+from taskgraph.runtime.start.inheritance import held_here
 from taskgraph.runtime.supervisor.errands import collect_failures, rescue_snapshots
 from taskgraph.runtime.supervisor.launch import Launch
-from taskgraph.runtime.supervisor.rescue import held_here
 from taskgraph.runtime.supervisor.running import Running
 
 

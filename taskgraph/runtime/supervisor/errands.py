@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from taskgraph.backends.processes import blocked, tied
 from taskgraph.errors import TaskgraphError
@@ -18,8 +18,10 @@ from taskgraph.protocol.strength import Plan
 from taskgraph.runtime.host.early_failures import take_failures
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.supervisor.launch import Launch
-from taskgraph.runtime.supervisor.rescue import Allgather, rescue
 from taskgraph.runtime.supervisor.running import ignores_hangups
+
+if TYPE_CHECKING:
+    from taskgraph.runtime.supervisor.rescue import Allgather
 
 _ANSWER = "taskgraph's errand: "
 _END_S = 5.0
@@ -29,9 +31,15 @@ def _failures(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> 
     return [one for some in allgather(take_failures(attempt.supervisor_id)) for one in some]
 
 
+def _rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epoch | None:
+    from taskgraph.runtime.supervisor.rescue import rescue  # it needs NumPy, and most jobs need no rescue
+
+    return rescue(attempt, member, allgather)
+
+
 _ERRANDS: dict[str, tuple[Callable[[SupervisedAttempt, int, Allgather], Any], float]] = {
     "failures": (_failures, 60.0),
-    "rescue": (rescue, 3600.0),
+    "rescue": (_rescue, 3600.0),
 }
 """Each with the seconds that it may take."""
 

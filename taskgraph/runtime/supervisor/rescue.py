@@ -20,23 +20,13 @@ from taskgraph.protocol.placement import assign
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, first_decision_after_relaunch
 from taskgraph.runtime.checkpoints.candidates import candidates
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog, ResumePoint
-from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.keeper_spec import KeeperSpec
 from taskgraph.runtime.host.supervised import SupervisedAttempt
-from taskgraph.runtime.host.user_directory import shared_memory
-from taskgraph.runtime.start.inheritance import directories, look_at
+from taskgraph.runtime.start.inheritance import held_here, look_at
 from taskgraph.runtime.state.task_files import TaskFiles
 
 T = TypeVar("T")
 Allgather: TypeAlias = Callable[[Any], list[Any]]
-
-
-def held_here(attempt: SupervisedAttempt) -> dict[Host, tuple[HostDir, KeeperSpec]]:
-    """Return the directories of this machine with snapshots that can be rescued, by host. They are of the last job."""
-    found = [one for one in directories(shared_memory(), attempt.supervisor_id) if one[0].slots.exists()]
-    jobs = {spec.attempt_id: spec.attempt.job for _, spec in found if spec.attempt is not None}
-    last = [(directory, spec) for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]
-    return {spec.host: (directory, spec) for directory, spec in last if spec.for_rescue and not directory.over.exists()}
 
 
 def rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epoch | None:

@@ -36,7 +36,7 @@ from taskgraph.runtime.checkpoints.gate import Gate
 from taskgraph.runtime.checkpoints.rounds import CheckpointRounds
 from taskgraph.runtime.checkpoints.schedule import FIRST_S
 from taskgraph.runtime.checkpoints.writer import CheckpointThread
-from taskgraph.runtime.state.copies import note
+from taskgraph.runtime.state.notes import note
 from taskgraph.runtime.state.replicas import Replica
 from taskgraph.runtime.state.task_files import TaskFiles
 from tests.checkpoints import OTHER, RUN, make

@@ -1,0 +1,39 @@
+"""Find the entry points of a group, without `importlib.metadata` where no package has one."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+
+def entry_points_of(group: str) -> list[tuple[str, str]]:
+    """Return the name and the value of each entry point of a group."""
+    if not _may_have(group):
+        return []
+    from importlib import metadata  # it imports `email`, and parses a file of each package, on each rank
+
+    return [(point.name, point.value) for point in metadata.entry_points(group=group)]
+
+
+def _may_have(group: str) -> bool:
+    """Return False if all packages lie in plain directories, and none of them names the group."""
+    if any(hasattr(finder, "find_distributions") for finder in sys.meta_path if finder is not PathFinder):
+        return True
+    return any(_place_may_have(os.fspath(place) or ".", group.encode()) for place in sys.path)
+
+
+def _place_may_have(place: str, group: bytes) -> bool:
+    try:
+        names = os.listdir(place)
+    except OSError:
+        return os.path.isfile(place)  # a zip file
+    for name in names:
+        if name.lower().endswith((".dist-info", "egg-info")):
+            try:
+                with open(os.path.join(place, name, "entry_points.txt"), "rb") as file:
+                    if group in file.read():
+                        return True
+            except OSError:
+                continue
+    return False

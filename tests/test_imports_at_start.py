@@ -1,0 +1,54 @@
+"""Each launch pays for what its processes import."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipfile
+
+from taskgraph.loop.state.entry_points import entry_points_of
+
+POINTS = "[some.group]\nname = module:function\n"
+
+
+def imported_by(*words, cwd=None):
+    """Return the modules that a Python imports with these arguments."""
+    command = [sys.executable, "-X", "importtime", *words]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=cwd)
+    assert done.returncode == 0, done.stderr
+    return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+
+
+def test_the_supervisor_imports_neither_numpy_nor_grpc():
+    modules = imported_by("-m", "taskgraph", "run", "--dry-run", "-n", "1", "script.py")
+    assert "taskgraph.runtime.supervisor.supervisor" in modules
+    assert not modules & {"numpy", "grpc", "http.client"}
+
+
+def test_a_keeper_does_not_import_numpy(tmp_path):
+    from taskgraph.runtime.keeper import __main__ as keeper
+
+    modules = imported_by("-P", keeper.__file__, str(tmp_path / "gone"))
+    assert "taskgraph.runtime.keeper.keeper" in modules
+    assert "numpy" not in modules
+
+
+def test_a_script_that_looks_like_the_supervisor_finds_all_names(tmp_path):
+    (tmp_path / "taskgraph").write_text("import taskgraph as tg\nfor step in tg.steps(2):\n    pass\n")
+    assert "numpy" in imported_by("taskgraph", "run", cwd=tmp_path)
+
+
+def test_entry_points_are_found_in_a_directory(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    assert entry_points_of("some.group") == []
+    (tmp_path / "some-1.dist-info").mkdir()
+    (tmp_path / "some-1.dist-info" / "entry_points.txt").write_text(POINTS)
+    assert entry_points_of("some.group") == [("name", "module:function")]
+
+
+def test_entry_points_are_found_in_a_zip_file(tmp_path, monkeypatch):
+    with zipfile.ZipFile(tmp_path / "packages.zip", "w") as archive:
+        archive.writestr("some-1.dist-info/METADATA", "Name: some\nVersion: 1\n")
+        archive.writestr("some-1.dist-info/entry_points.txt", POINTS)
+    monkeypatch.syspath_prepend(tmp_path / "packages.zip")
+    assert entry_points_of("some.group") == [("name", "module:function")]
