@@ -17,7 +17,8 @@ from taskgraph.program.garbage import while_importing as _while_importing
 
 if TYPE_CHECKING:
     from taskgraph import adapters, testing
-    from taskgraph.job import Job, TaskBuilder
+    from taskgraph.base_job import TaskBuilder
+    from taskgraph.job import Job
     from taskgraph.loop.run.api import run
     from taskgraph.loop.run.comm.communicator import Comm
     from taskgraph.loop.state.register import Marker, register, register_global, scratch
@@ -61,7 +62,8 @@ __all__ = [
 __version__ = "0.1.0"
 
 _LOADED_AT_ONCE = {
-    "taskgraph.job": ("Job", "TaskBuilder"),
+    "taskgraph.base_job": ("TaskBuilder",),
+    "taskgraph.job": ("Job",),
     "taskgraph.loop.adapters": (),  # it offers them
     "taskgraph.loop.state.seeds": (),  # it notes the seeds that the script gives from now on
     "taskgraph.loop.state.register": ("Marker", "register", "register_global", "scratch"),

@@ -27,7 +27,7 @@ LAYERS = (
     ("backends",),
     ("runtime",),
     ("console",),
-    ("job",),
+    ("base_job", "job"),
     ("loop",),
     ("adapters", "testing", "doctor", "report"),
     ("cli", "__main__"),

@@ -21,66 +21,17 @@ node for each variable:
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeAlias
 
 import numpy as np
 
-from taskgraph.backends.checkpoint_blocks import Memory
 from taskgraph.errors import CheckpointDamaged
 
 Node: TypeAlias = Any
 
 SEQUENCES: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Summary:
-    """Where a task of a loop program is.
-
-    Attributes
-    ----------
-    step, loop
-        The step that comes next, or the one after the last; and the label of its loop. None: it has begun no loop.
-    has_returned
-        Whether its function has returned. The values are then those at the end of its last loop.
-    can_go_on
-        Whether it has returned, and could go on with more steps of its last loop.
-    table, parts
-        The number of the part with the table, or None; and those of the parts that the table refers to.
-    origin
-        What the run was started from (`taskgraph.loop.resume.provenance`).
-    """
-
-    step: int | None = None
-    loop: str = ""
-    has_returned: bool = False
-    can_go_on: bool = False
-    table: int | None = None
-    parts: tuple[int, ...] = ()
-    origin: Mapping[str, Any] = field(default_factory=dict)
-
-    def encode(self) -> bytes:
-        """Return the first part of the state."""
-        return json.dumps(asdict(self), separators=(",", ":")).encode()
-
-    @staticmethod
-    def is_in(part: Memory) -> bool:
-        """Return True if the first part of a state is a summary. In format 2 it is a pickle."""
-        return bytes(part[:1]) == b"{"
-
-    @classmethod
-    def decode(cls, part: Memory) -> Summary:
-        """Read the first part of a state. Raises CheckpointDamaged."""
-        try:
-            fields = json.loads(bytes(part))
-            known = {name: fields[name] for name in cls.__slots__ if name in fields}
-            return replace(cls(**known), parts=tuple(fields.get("parts", ())))
-        except (AttributeError, TypeError, ValueError, RecursionError) as error:
-            raise CheckpointDamaged(f"its summary cannot be read: {error!r}") from error
 
 
 def form_of(node: Node) -> str:

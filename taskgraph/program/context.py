@@ -11,9 +11,9 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, Epoch, Tag, TaskId
 from taskgraph.program.channel import InboundChannel, OutboundChannel, checked_tag
 from taskgraph.program.graph import Ends, TaskGraph
+from taskgraph.program.linkage import Linkage, Static
 from taskgraph.program.processor import Compute, HasCompute, Processor, compute_of
 from taskgraph.program.task_messenger import TaskMessenger
-from taskgraph.program.topology import Linkage, Static
 
 _ROOM = 128
 """A context remembers at least so many channel ends and processors."""

@@ -109,3 +109,19 @@ def status_of_dead(listed: bool, ending: Ending | None) -> int | None:
     if ending is not None:
         return None if ending.message else ending.status
     return None if listed else 0
+
+
+class JobEnded(Exception):
+    """The job has ended before this rank left it in the regular way.
+
+    Attributes
+    ----------
+    everywhere
+        True if the end is recorded in etcd, so that it holds for every rank. False if it holds only for ranks that have
+        lost etcd.
+    """
+
+    def __init__(self, ending: Ending, *, everywhere: bool = False) -> None:
+        super().__init__(ending.describe())
+        self.ending = ending
+        self.everywhere = everywhere

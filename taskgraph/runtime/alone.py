@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
+from taskgraph.protocol.ending import JobEnded
 from taskgraph.protocol.placement import Layout, assign
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.runtime.checkpoints.check import CheckRecorder
@@ -23,7 +24,7 @@ from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_r
 from taskgraph.runtime.start.site import HERE
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.snapshot_interface import NoSnapshots
-from taskgraph.runtime.worker.control import JobEnded, NoControl
+from taskgraph.runtime.worker.control import NoControl
 from taskgraph.runtime.worker.worker import Worker
 
 log = logging.getLogger(__name__)

@@ -7,11 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.protocol.decision import initial_decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.messages import Leave, Send, Topic
 from taskgraph.protocol.placement import Layout
-from taskgraph.runtime.worker.control import JobEnded
 from taskgraph.runtime.worker.worker import Left
 
 endings = st.builds(Ending, status=st.integers(0, 255), message=st.text(), lost=st.booleans())

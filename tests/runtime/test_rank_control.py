@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 from taskgraph.errors import EpochAborted
+from taskgraph.protocol.ending import JobEnded
 from taskgraph.runtime.checkpoints.gate import Gate
 from taskgraph.runtime.rank import control as rank_control
 from taskgraph.runtime.rank.control import RankControl
-from taskgraph.runtime.worker.control import JobEnded
 
 
 def control(*, launcher_gone: bool = False, must_write: bool = False) -> tuple[RankControl, Mock, Any]:

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
@@ -26,6 +25,7 @@ from taskgraph.loop.resume.surroundings import environment_of, upgrades, version
 from taskgraph.loop.state.audit import files_overwritten, files_read
 from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
+from taskgraph.protocol.summary import Summary
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.state.replicas import Conclude
 

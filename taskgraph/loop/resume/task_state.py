@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.loop.resume.marks import Mark
 from taskgraph.loop.resume.provenance import Edit
 from taskgraph.loop.state import random_state
 from taskgraph.loop.state.packed import ArrayContent, Large, Packed, Places
 from taskgraph.loop.state.pickling import pack, unpack
 from taskgraph.program.framework import Stored
+from taskgraph.protocol.summary import Summary
 
 _NO_SUMMARY = b"{}"
 

@@ -13,11 +13,11 @@ from typing import Any
 
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi_finalize import replace_finalize, restore_finalize
+from taskgraph.base_job import BaseJob
 from taskgraph.config import Config, from_environment
 from taskgraph.console.reporter import Reporter
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.job import Job
 from taskgraph.loop.cpython.trials import require_loops
 from taskgraph.loop.resume.provenance import Provenance
 from taskgraph.loop.run import adapters  # noqa: F401  # it offers them
@@ -47,7 +47,7 @@ from taskgraph.runtime.state.replicas import JobDefinition
 log = logging.getLogger(__name__)
 
 
-class _LoopJob(Job):
+class _LoopJob(BaseJob):
     """A job that runs loop programs. People see the steps of its loops, not the epochs."""
 
     def __init__(self, name: str, tasks: int, **options: Any) -> None:

@@ -16,10 +16,10 @@ from typing import Any
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi import open_communicator
+from taskgraph.base_job import BaseJob
 from taskgraph.config import Config, from_environment
 from taskgraph.console.reporter import Reporter
 from taskgraph.errors import UsageError
-from taskgraph.job import Job
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.protocol.ending import Ending
 from taskgraph.runtime.checkpoints.candidates import ask
@@ -38,7 +38,7 @@ _FIXED = {
 }
 
 
-class StepsJob(Job):
+class StepsJob(BaseJob):
     """A job with as many tasks as ranks.
 
     Attributes

@@ -28,7 +28,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.program.device_memory import DeviceMemory
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.etcd_keys import StopRequested
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.pacing import Pace
@@ -40,7 +40,6 @@ from taskgraph.runtime.checkpoints.stop_signals import StopSignals
 from taskgraph.runtime.state.replicas import Replica, Replicas
 from taskgraph.runtime.state.snapshot_interface import NoSnapshots
 from taskgraph.runtime.state.task_files import CheckpointReader
-from taskgraph.runtime.worker.control import JobEnded
 
 log = logging.getLogger(__name__)
 

@@ -12,19 +12,11 @@ from numpy.typing import NDArray
 
 from taskgraph.backends.checkpoint_file import LOOP, Reader
 from taskgraph.backends.checkpoint_store import CheckpointStore
-from taskgraph.backends.checkpoint_values import (
-    SEQUENCES,
-    Node,
-    Summary,
-    children,
-    dtype_of,
-    form_of,
-    leaves,
-    numbers_in,
-)
+from taskgraph.backends.checkpoint_values import SEQUENCES, Node, children, dtype_of, form_of, leaves, numbers_in
 from taskgraph.errors import CheckpointDamaged, CheckpointError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, few
+from taskgraph.protocol.summary import Summary
 
 _GLOBAL = "global "
 

@@ -14,7 +14,7 @@ from taskgraph.errors import CoordinatorError, EpochAborted
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
@@ -27,7 +27,6 @@ from taskgraph.runtime.rank.observer import Observer
 from taskgraph.runtime.rank.rank_listener import RankListener
 from taskgraph.runtime.rank.timeline import Recovered, Timeline
 from taskgraph.runtime.sidecar.sidecar import Sidecar
-from taskgraph.runtime.worker.control import JobEnded
 
 log = logging.getLogger(__name__)
 

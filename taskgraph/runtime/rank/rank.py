@@ -30,7 +30,7 @@ from taskgraph.ids import Host
 from taskgraph.program.codec import Codec
 from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.runtime.checkpoints.gate import Gate
@@ -64,7 +64,6 @@ from taskgraph.runtime.start.site import ROOT, Site, StartFailed, conclude, is_c
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.task_files import TaskFiles
-from taskgraph.runtime.worker.control import JobEnded
 from taskgraph.runtime.worker.worker import Worker
 
 if TYPE_CHECKING:

@@ -14,20 +14,20 @@ from numpy.typing import NDArray
 from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
-from taskgraph.backends.checkpoint_values import Summary
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.program.context import Context, EndMaker
 from taskgraph.program.framework import Framework, Saved, Stored
+from taskgraph.program.linkage import Linkage
 from taskgraph.program.on_commit import CommitCalls
 from taskgraph.program.task import Task
-from taskgraph.program.topology import Linkage
 from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.protocol.stopping import Locate, epoch_at
+from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
 from taskgraph.runtime.state.protected_names import ProtectedNames
 from taskgraph.runtime.state.unprotected import SharedGenerators, Unprotected

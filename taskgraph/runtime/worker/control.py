@@ -7,27 +7,11 @@ from typing import Protocol
 
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
 
 NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
-
-
-class JobEnded(Exception):
-    """The job has ended before this rank left it in the regular way.
-
-    Attributes
-    ----------
-    everywhere
-        True if the end is recorded in etcd, so that it holds for every rank. False if it holds only for ranks that have
-        lost etcd.
-    """
-
-    def __init__(self, ending: Ending, *, everywhere: bool = False) -> None:
-        super().__init__(ending.describe())
-        self.ending = ending
-        self.everywhere = everywhere
 
 
 class Control(Protocol):

@@ -26,7 +26,7 @@ from taskgraph.program.codec import Codec
 from taskgraph.program.garbage import without_full_collections
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.member import FastMember, RankPhase
@@ -36,7 +36,7 @@ from taskgraph.runtime.state.copies import ArrivedCopy, decode_copy
 from taskgraph.runtime.state.replicas import JobDefinition, Replica, Replicas
 from taskgraph.runtime.state.snapshot_interface import SnapshotStore
 from taskgraph.runtime.worker.composing import ChannelEnds, Composing
-from taskgraph.runtime.worker.control import NAP_S, Control, JobEnded
+from taskgraph.runtime.worker.control import NAP_S, Control
 from taskgraph.runtime.worker.rank_messenger import RankMessenger
 
 Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
