@@ -20,6 +20,7 @@ from taskgraph.program.inputs import describe
 from taskgraph.program.linkage import Linkage
 from taskgraph.program.task import Task
 from taskgraph.protocol.faults import Draw, Fault, parse
+from taskgraph.runtime.checkpoints.relative_place import with_place_of_command
 from taskgraph.runtime.checkpoints.same_name import has_finished, numbered
 from taskgraph.runtime.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.runtime.state.replicas import JobDefinition
@@ -80,6 +81,8 @@ class BaseJob:
             etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
             **options,
         )
+        if checkpoint is None:
+            self.config = with_place_of_command(self.config)
         if self.config.uses_steps:
             raise UsageError("placement='steps' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank

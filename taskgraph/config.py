@@ -25,7 +25,8 @@ Placement = Literal["buddy", "dedicated", "steps"]
 """``"steps"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
-Resuming = Literal["auto", "never", "require", "changed", "keep"]
+Resuming = Literal["auto", "never", "require", "changed", "keep", "idempotent"]
+ArrayUse = Literal["sweep", "chain"]
 Inputs: TypeAlias = tuple[tuple[str, str], ...]
 """What the results of a driver depend on: the path of each entry, and a text that is the same for equal values."""
 
@@ -37,6 +38,7 @@ _CHOICES = {
     "progress": ProgressMode,
     "waiting": Waiting,
     "resume": Resuming,
+    "array": ArrayUse,
 }
 _SWITCHES = ("rehearse", "list_state", "watch", "strict")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
@@ -107,7 +109,8 @@ class Config:
 
     name: str
     """Name of the job, of its keys in etcd and of its checkpoints: letters, digits, ``_``, ``.``, ``-``; at most 64
-    characters. In a Slurm array the number of the array task is appended: ``heat.7``."""
+    characters. In a Slurm array the number of the array task is appended, as in ``heat.7``, unless `array` is
+    ``"chain"``."""
     num_tasks: int
     """Number of tasks, at least 1."""
     epochs: int | None = None
@@ -139,7 +142,11 @@ class Config:
     """``"auto"``: resume from the newest complete checkpoint of this job, if there is one and the job has not finished
     or now has more epochs; ``"require"``: resume, whichever user wrote the checkpoint, or fail if there is none;
     ``"changed"``: like ``"auto"``, although the inputs differ; ``"keep"``: like ``"auto"``, and after an edit data that
-    `taskgraph.steps` finds drawn anew keeps its saved value; ``"never"``: start from the beginning."""
+    `taskgraph.steps` finds drawn anew keeps its saved value; ``"never"``: start from the beginning; ``"idempotent"``:
+    like ``"auto"``, but a program that has finished does not run again, and is refused if it or its inputs differ."""
+    array: ArrayUse = "sweep"
+    """What the tasks of a job array are. ``"sweep"``: each is a job of its own; ``"chain"``: they run one at a time,
+    and each continues the same job."""
     inputs: Inputs = ()
     """What else the results depend on. The job does not resume from a checkpoint that was made with other inputs. This
     option cannot be set in the environment."""
@@ -212,6 +219,8 @@ class Config:
     """The `CheckPlan` of this run. ``taskgraph check`` sets it; do not set it yourself."""
     supervised: str | None = None
     """Run and attempt that this process belongs to. ``taskgraph run`` sets it; do not set it yourself."""
+    command_directory: str | None = None
+    """The directory in which ``taskgraph run`` was started. It sets this; do not set it yourself."""
     waiting: Waiting = "auto"
     """How a rank waits for messages: ``"spin"``, ``"yield"``; ``"auto"``: spin if each rank has a core."""
 
@@ -354,7 +363,7 @@ class Config:
             values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
         if "check" in values:
             values |= CheckPlan.decode(str(values["check"])).options()
-        task = environ.get("SLURM_ARRAY_TASK_ID") or environ.get("PBS_ARRAY_INDEX", "")
+        task = "" if values.get("array") == "chain" else array_task(environ)
         if task and isinstance(values.get("name"), str):  # the tasks of an array run the same driver at the same time
             values["name"] = f"{values['name']}.{task}"
         if isinstance(values.get("etcd"), str):
@@ -362,6 +371,11 @@ class Config:
         elif isinstance(values.get("etcd"), list):
             values["etcd"] = tuple(values["etcd"])  # type: ignore[arg-type]
         return cls(**values)  # type: ignore[arg-type]
+
+
+def array_task(environ: Mapping[str, str]) -> str:
+    """Return the number of this task of a job array; empty outside of one."""
+    return environ.get("SLURM_ARRAY_TASK_ID") or environ.get("PBS_ARRAY_INDEX", "")
 
 
 def refuse_unknown(environ: Mapping[str, str]) -> None:

@@ -34,7 +34,8 @@ class Job(BaseJob):
     resume
         Whether to resume from the newest complete checkpoint. ``"auto"``, the default: if there is one; ``"never"``:
         start from the beginning; ``"require"``: fail if there is none; ``"changed"``: like ``"auto"``, although the
-        inputs differ. Only ``"require"`` accepts checkpoints that another user has written.
+        inputs differ; ``"idempotent"``: like ``"auto"``, but ``taskgraph run`` does not start a program again that has
+        finished. Only ``"require"`` accepts checkpoints that another user has written.
     inputs
         What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
         or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the

@@ -71,6 +71,18 @@ def locate(text: str, environ: Mapping[str, str]) -> Place:
     return Place(fs, path.rstrip("/"), without_login(expanded), _former(text, fs, path))
 
 
+def anchored(text: str, directory: str) -> str:
+    """Return a text that names, from anywhere, the place that a path or URL names in a directory."""
+    local = _LOCAL.match(text)
+    path = text[local.end() :] if local else text
+    is_url = not local and (_URL.match(text) or _mistake(text, os.environ))
+    if is_url or os.path.isabs(os.path.expanduser(os.path.expandvars(path))):
+        return text
+    if _VARIABLE.search(directory):  # `locate` would expand it
+        return text
+    return os.path.join(directory, path)
+
+
 def without_login(text: str) -> str:
     """Return a path or URL for a message: without the user and the password."""
     return _LOGIN.sub("//", text) if _URL.match(text) else text

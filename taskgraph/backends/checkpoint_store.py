@@ -297,6 +297,17 @@ class CheckpointStore:
         """Return the origins (first runs) of the jobs that are marked as finished; `own` as in `names`."""
         return {entry.removeprefix(_FINISHED) for entry in self._file_names(own) if entry.startswith(_FINISHED)}
 
+    def note_of_finish(self, origin: str) -> bytes:
+        """Return the note that `finish` was given; empty if there is none."""
+        with self._converted_errors("read the mark of a finished job"), contextlib.suppress(FileNotFoundError):
+            return self._read(f"{self.path}/{_FINISHED}{origin}", _MOST_MANIFEST).partition(b"\n")[2]
+        return b""
+
+    def other_jobs(self) -> list[str]:
+        """Return the names beside that of this job at its place. They need not have checkpoints."""
+        with self._converted_errors("list"):
+            return [name for name in self._entries(self._base or "/") if name != self.job and JOB_NAME.fullmatch(name)]
+
     def _file_names(self, own: bool) -> list[str]:
         with self._converted_errors("list"):
             entries = self._entries(self.path)
@@ -406,11 +417,11 @@ class CheckpointStore:
                 if file.startswith(_DIGESTS):
                     self._fs.rm_file(self._file(manifest.name, file))
 
-    def finish(self, origin: str) -> None:
-        """Mark a job as finished, so that no run resumes from its checkpoints."""
+    def finish(self, origin: str, note: bytes = b"") -> None:
+        """Mark a job as finished, so that no run resumes from its checkpoints. `note_of_finish` returns the note."""
         with self._converted_errors("mark the job as finished"):
             self._make(self.path)
-            self._put_bytes(f"{self.path}/{_FINISHED}{origin}", b"finished\n")
+            self._put_bytes(f"{self.path}/{_FINISHED}{origin}", b"finished\n" + note)
 
     def forget(self, origin: str) -> None:
         """Remove the mark that `finish` has made."""

@@ -1,17 +1,22 @@
-"""Read from the source of a driver which kind of job it starts, without running it."""
+"""Read from the source of a driver which kind of job it starts, and with which options, without running it."""
 
 from __future__ import annotations
 
 import ast
 import os
+import re
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
 
+from taskgraph.config import Config, from_environment, variable_of
+from taskgraph.errors import UsageError
+
 MOST_FILES = 50
 _OF_STEPS, _OF_OTHERS = {"steps", "protect"}, {"run", "Job", "*"}
+_TAKE_OPTIONS = ("steps", "protect", "resuming", "run", "Job")
 
 
 def shows_steps(program: Sequence[str]) -> bool:
@@ -19,27 +24,100 @@ def shows_steps(program: Sequence[str]) -> bool:
 
     The modules beside the driver that it imports count too.
     """
-    driver = _driver(program)
-    files, used = [driver] if driver else [], set[str]()
+    used = {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
+    return bool(used & _OF_STEPS) and not used & _OF_OTHERS
+
+
+def source_of(program: Sequence[str]) -> dict[str, list[ast.AST]]:
+    """Return the nodes of the driver of a command, and then of the modules beside it that it imports, by file."""
+    driver = driver_of(program)
+    files, source = [driver] if driver else [], {}
     for path in files:
         with (
             suppress(OSError, SyntaxError, ValueError),
             warnings.catch_warnings(action="ignore"),
             open(path, "rb") as file,
         ):
-            nodes = list(ast.walk(ast.parse(file.read())))
-            used.update(_taken_from_taskgraph(nodes))
+            nodes = source[path] = list(ast.walk(ast.parse(file.read())))
             found = (_file_of(name, [os.path.dirname(files[0]) or "."]) for name in _imported(nodes))
             files += [one for one in dict.fromkeys(found) if one and one not in files][: MOST_FILES - len(files)]
-    return bool(used & _OF_STEPS) and not used & _OF_OTHERS
+    return source
 
 
-def _driver(program: Sequence[str]) -> str | None:
+def shown_config(program: Sequence[str], environ: Mapping[str, str]) -> Config | None:
+    """Return the options by which the job of a command finds its checkpoints. None: only running it can tell.
+
+    The other options may differ from those of the job.
+    """
+    source = source_of(program)
+    options = literal_options(source.values(), ("name", "checkpoint", "resume", "array"))
+    if options is None:
+        return None
+    script = program[2] if program[1] == "-m" else os.path.basename(next(iter(source))).removesuffix(".py")
+    name = options.pop("name", None) or from_environment("name", environ) or default_name(script)
+    try:
+        return Config.from_env(environ, name=name, num_tasks=1, **options)
+    except UsageError:  # the program's other options may mend that, and else the job says so
+        return None
+
+
+def literal_options(source: Collection[Sequence[ast.AST]], options: Collection[str]) -> dict[str, str] | None:
+    """Return the texts that a program gives to its jobs for some options.
+
+    None: only running it can tell, because it computes one of them, gives several values, or shows no job.
+    """
+    variables = [variable_of(option) for option in options]
+    if any(isinstance(node, ast.Constant) and node.value in variables for nodes in source for node in nodes):
+        return None  # it may set them itself
+    calls = [call for nodes in source for call in _calls_of_jobs(nodes)]
+    found: dict[str, str] = {}
+    for function, call in calls:
+        given = [(keyword.arg, keyword.value) for keyword in call.keywords]
+        if function == "Job" and call.args:
+            given.append(("name", call.args[0]))
+        for option, value in given:
+            if option is None:  # **options
+                return None
+            if option in options:
+                if not isinstance(value, ast.Constant) or not isinstance(value.value, str):
+                    return None
+                if found.setdefault(option, value.value) != value.value:
+                    return None
+    return found if calls else None
+
+
+def _calls_of_jobs(nodes: Sequence[ast.AST]) -> Iterator[tuple[str, ast.Call]]:
+    """Yield the calls that take the options of a job, each with the name of its function."""
+    functions: dict[str, str] = {}
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            packages = [alias.asname or alias.name for alias in node.names if alias.name == "taskgraph"]
+            functions |= {f"{package}.{name}": name for package in packages for name in _TAKE_OPTIONS}
+        elif isinstance(node, ast.ImportFrom) and node.module == "taskgraph":
+            functions |= {alias.asname or alias.name: alias.name for alias in node.names if alias.name in _TAKE_OPTIONS}
+    for node in nodes:
+        if functions and isinstance(node, ast.Call) and ast.unparse(node.func) in functions:
+            yield functions[ast.unparse(node.func)], node
+
+
+def driver_of(program: Sequence[str]) -> str | None:
+    """Return the file that a command of Python runs. None: it is another command."""
     if len(program) < 2 or not os.path.basename(program[0]).startswith("python"):
         return None
     if program[1] == "-m" and len(program) > 2:
         return _file_of(f"{program[2]}.__main__", None) or _file_of(program[2], None)
     return next((word for word in program[1:] if not word.startswith("-")), None)
+
+
+def arguments_of(program: Sequence[str]) -> list[str]:
+    """Return the words of a command of Python that follow its file or module."""
+    driver = next((at for at, word in enumerate(program) if at and not word.startswith("-")), len(program))
+    return list(program[driver + 1 :])
+
+
+def default_name(script: str) -> str:
+    """Return the name of a job with `taskgraph.steps`, given that of its module, or of its file without ``.py``."""
+    return re.sub(r"[^A-Za-z0-9_.-]+", "_", script.removesuffix(".__main__")).strip("_.-")[:64] or "program"
 
 
 def _file_of(module: str, places: Sequence[str] | None) -> str | None:

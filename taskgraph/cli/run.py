@@ -8,10 +8,12 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import click
 
 from taskgraph.backends import slurm
+from taskgraph.backends.driver_source import shown_config
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import refuse_unknown
@@ -21,6 +23,9 @@ from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.standard_output import relayed_output
 from taskgraph.runtime.supervisor.supervisor import Supervisor
+
+if TYPE_CHECKING:
+    from taskgraph.cli.idempotent import IdempotentCommand
 
 
 class _Launch(DriverCommand):
@@ -119,6 +124,7 @@ def run(
     words = program(ctx.obj)
     os.environ.setdefault("PYTHONHASHSEED", "0")  # else text has another hash, and a set another order, in each process
     os.environ.setdefault("HOME", os.path.expanduser("~"))  # Open MPI needs it, and cron or systemd may not set it
+    os.environ["TASKGRAPH_COMMAND_DIRECTORY"] = os.getcwd()
     if checkpoint is not None:
         os.environ["TASKGRAPH_CHECKPOINT"] = checkpoint
     if record is not None:
@@ -144,6 +150,10 @@ def run(
                 say(text)
             click.echo(shlex.join(line))
             return
+        idempotent = _idempotent(words)
+        if idempotent is not None and (finished := idempotent.finished_run()) is not None:
+            say(finished.describe())
+            return
         supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
         if stop_after is not None:
             timer = threading.Timer(stop_after, supervisor.receive, [signal.SIGUSR1])
@@ -151,12 +161,23 @@ def run(
             timer.start()
         with relayed_output():
             status = supervisor.run()
+        if status == 0 and idempotent is not None:
+            idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user
         if requeue and is_unfinished and (allocation := launch.allocation) is not None:
             _requeue(allocation.job, supervisor.broken_hosts)
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error
     sys.exit(status)
+
+
+def _idempotent(words: Sequence[str]) -> IdempotentCommand | None:
+    config = shown_config(words, os.environ)
+    if config is None or config.checkpoint is None or config.resume != "idempotent":
+        return None
+    from taskgraph.cli.idempotent import IdempotentCommand  # imports NumPy, which other supervisors do without
+
+    return IdempotentCommand.of(words, os.environ, config)
 
 
 def _requeue(job: str, broken_hosts: Sequence[str]) -> None:

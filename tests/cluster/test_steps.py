@@ -6,7 +6,7 @@ import sys
 import time
 
 import pytest
-from batch import RING, assert_nothing_left
+from batch import LIMIT_S, RING, assert_nothing_left
 from lab import HEAD
 
 from taskgraph.testing import spmd
@@ -36,3 +36,18 @@ def test_a_script_goes_on(lab, submit, expected, event, said):
     assert job.finish() == "COMPLETED", job.text()
     assert job.results() == expected and said in job.text() and "goes on at step" in job.text(), job.text()
     assert_nothing_left(lab, ["n1", "n3"])
+
+
+def test_an_array_of_a_generated_script_is_a_chain_whose_last_link_finds_the_job_finished(lab, expected):
+    script, out, place = (lab.directory / f"chain.{suffix}" for suffix in ("sh", "txt", "saved"))
+    options = ["--hosts", "3", "--checkpoint", place, f"--directive=--output={out}", PROGRAM, "30"]
+    text = lab.run(HEAD, sys.executable, "-m", "taskgraph", "slurm", "script", *options)
+    script.write_text(text.replace("run --requeue", "run"))
+    job = lab.submit(script, "--array=1-3%1", env={"TASKGRAPH_ARRAY": "chain"})
+    lab.wait_for(lambda: out.exists() and "step 60" in out.read_text(), "the first task computes", LIMIT_S)
+    lab.run(HEAD, "scancel", "--signal=USR1", "--batch", f"{job}_1")
+    lab.wait_for(lambda: not lab.run(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
+    lines = out.read_text().splitlines()
+    assert lines.count("step 0") == 1 and expected <= set(lines), lines
+    assert "has finished" in lines[-1], lines
+    assert "JobState=COMPLETED" in lab.run(HEAD, "scontrol", "-o", "show", "job", f"{job}_3")

@@ -33,6 +33,8 @@ class Mark(NamedTuple):
         A checksum of the item before this step, or 0.
     iterator
         If the state contains the iterator of the loop: a checksum of how that began. Otherwise 0.
+    directories
+        The working directory when the loop began, and now (`taskgraph.loop.steps.working_directory`). None: not known.
     """
 
     step: int | None
@@ -46,6 +48,7 @@ class Mark(NamedTuple):
     has_inner: bool = False
     last_item: int = 0
     iterator: int = 0
+    directories: tuple[str, str] | None = None
 
     def frozen(self) -> Mark:
         """Return a mark that stays the same when the program changes its arrays."""

@@ -17,6 +17,14 @@ from typing import Any, NamedTuple
 
 import xxhash
 
+from taskgraph.backends.driver_source import arguments_of
+from taskgraph.backends.invocation import (
+    command_directory,
+    inherited_environment,
+    moves_since,
+    temporary_directories,
+    with_moves,
+)
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
@@ -35,6 +43,7 @@ MOST_FILES = 1000
 """Only so many input files are compared."""
 MOST_LISTING = 3
 """At most so many tasks list what an edit changes: the first of each kind, by the paths of their values."""
+_LONG_PARTS = ("source", "files", "versions", "launch")
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +109,8 @@ class Provenance:
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = _digest_of_code(function.__code__)
-        self._command = [os.getcwd(), *sys.argv[1:]]
+        # With `taskgraph.steps` a directory that the program has changed into is state, and no input.
+        self._command = [command_directory() if config.uses_steps else os.getcwd(), *sys.argv[1:]]
         self._digests: dict[str, str] = {}
         self._modules: dict[str, str] = {}
         self._num_modules = 0
@@ -115,6 +125,7 @@ class Provenance:
         files = self._named | self._files([*read, *files_read()])
         source = {name: [path, self._digest(path)] for name, path in self._source().items()}
         origin = {"run": self._run, "code": self._code, "source": source, "command": self._command, "files": files}
+        origin |= describe_command(sys.orig_argv, self._source().values(), self._run, inherited_environment())
         return origin | {"environment": environment_of(self._source().values(), self._run), "versions": versions()}
 
     def written(self) -> list[str]:
@@ -153,18 +164,26 @@ class Provenance:
         short = Summary(
             has_returned=summary.has_returned,
             can_go_on=summary.can_go_on,
-            origin={name: one for name, one in origin.items() if name not in ("source", "files", "versions")},
+            origin={name: one for name, one in origin.items() if name not in _LONG_PARTS},
         )
         if origin.get("run", self._run) == self._run:
             return _Finding(task, short, False, [], [])
         modules = self._source()
+        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.uses_steps else {}
         has_other_source = origin["code"] != self._code or any(
-            self._digest(modules.get(name, path)) != digest for name, (path, digest) in origin["source"].items()
+            self._digest(modules.get(name, with_moves(path, moves))) != digest
+            for name, (path, digest) in origin["source"].items()
         )
-        (place, *words), (place_now, *words_now) = origin["command"], self._command
-        inputs = [f"the working directory is {place_now} and was {place}"] * (place != place_now)
+        place, *words = [with_moves(word, moves) for word in origin["command"]]
+        place_now, *words_now = self._command
+        is_elsewhere = place not in (place_now, os.getcwd())  # earlier releases have noted the second
+        inputs = [f"the working directory is {place_now} and was {place}"] * is_elsewhere
         inputs += [f"the command line has {words_now} and had {words}"] * (words != words_now)
-        files = [path for path, digest in origin["files"].items() if self._digest(path) != digest]
+        files = []
+        for path, digest in origin["files"].items():
+            path_now = with_moves(path, moves)
+            if not is_same_content(digest, self._digest(path_now), is_copy=path_now != path):
+                files.append(path)
         if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
         now = environment_of(modules.values(), origin["run"])
@@ -191,7 +210,7 @@ class Provenance:
     def _digest(self, path: str) -> str:
         if path not in self._digests:
             with own_work():
-                self._digests[path] = _digest_of_file(path)
+                self._digests[path] = digest_of_file(path)
         return self._digests[path]
 
 
@@ -241,7 +260,29 @@ def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
             yield from _paths_among(list((value if isinstance(value, dict) else vars(value)).values()), depth - 1)
 
 
-def _digest_of_file(path: str) -> str:
+def describe_command(
+    program: Sequence[str], source: Iterable[str], salt: str, environ: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the part of an origin that can be compared with a command before its program has run.
+
+    A program may change its directory, its arguments and its environment. This has them as the user gave them.
+    """
+    launch = {
+        "directory": command_directory(),
+        "arguments": arguments_of(program),
+        "environment": environment_of(source, salt, environ),
+    }
+    return {"launch": launch, "temporary": temporary_directories(environ)}
+
+
+def is_same_content(digest: str, other: str, *, is_copy: bool) -> bool:
+    """Compare two results of `digest_of_file`. The copy of a large file has another time, so its size decides."""
+    if is_copy:
+        return digest.partition(" at ")[0] == other.partition(" at ")[0]
+    return digest == other
+
+
+def digest_of_file(path: str) -> str:
     """Return a digest of a file, or an empty text if it is no ordinary file."""
     if path.startswith(("/proc/", "/sys/", "/dev/")) and not path.startswith("/dev/shm/"):
         return ""

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from taskgraph.backends.invocation import temporary_directories, with_moves
 from taskgraph.backends.launcher import LAUNCHERS_OWN
 from taskgraph.config import PREFIX
 from taskgraph.loop.state.origin import is_of_program, own_work
@@ -25,16 +26,19 @@ _READS = re.compile(rb"environ|getenv")
 _NAME = re.compile(rb"""["']([A-Za-z_]\w*)["']""")
 
 
-def environment_of(files: Iterable[str], salt: str) -> dict[str, str]:
+def environment_of(files: Iterable[str], salt: str, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return a digest of each environment variable that some source files name, unless a launcher may have set it.
 
     The source is read, since the program may read a variable before it imports taskgraph.
     """
     names = {name for path in files for name in _names_in(path)} - _OF_PROCESS
+    # DATA=$SLURM_TMPDIR/data is the same input in each batch job.
+    placeholders = {path: f"${name}" for name, path in temporary_directories(environ).items()}
+    values = {name: with_moves(environ[name], placeholders) for name in sorted(names & environ.keys())}
     return {
-        name: hashlib.blake2b(os.fsencode(os.environ[name]), digest_size=8, key=salt.encode()).hexdigest()
-        for name in sorted(names)
-        if name in os.environ and not name.startswith(_SET_BY_SYSTEMS)
+        name: hashlib.blake2b(os.fsencode(value), digest_size=8, key=salt.encode()).hexdigest()
+        for name, value in values.items()
+        if not name.startswith(_SET_BY_SYSTEMS)
     }
 
 

@@ -25,12 +25,14 @@ from taskgraph.loop.state.loop_frame import loop_frame
 from taskgraph.loop.state.origin import add_package_of, is_of_program
 from taskgraph.loop.state.register import Marker
 from taskgraph.loop.state.zeros import Zeros
+from taskgraph.loop.steps.already_finished import end_program, finished_run
 from taskgraph.loop.steps.items import Items, items_of
 from taskgraph.loop.steps.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.loop.steps.loop import Loop
 from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.variables import function_in
+from taskgraph.runtime.checkpoints.same_name import identity_of
 from taskgraph.runtime.rank.exit import note_exit_status
 
 T = TypeVar("T")
@@ -43,7 +45,7 @@ class _Process:
         self.files = OutputFiles()
         self.session: Session | None = None
         self.options: Mapping[str, Any] = {}
-        self.asked: tuple[tuple[str, str | None], bool] | None = None
+        self.asked: tuple[tuple[str | None, str], bool] | None = None
         self.calls: list[tuple[Callable[..., object], Sequence[Any], Mapping[str, Any]]] = []
 
     def session_for(self, frame: types.FrameType, options: Mapping[str, Any]) -> Session:
@@ -65,15 +67,17 @@ class _Process:
 
     def _start(self, frame: types.FrameType, options: Mapping[str, Any]) -> None:
         job = StepsJob(options, number_of_ranks())
-        if self.asked is not None and self.asked[0] != (job.config.name, job.config.checkpoint):
+        if self.asked is not None and self.asked[0] != identity_of(job.config):
             raise UsageError(
-                f"tg.resuming() has looked for the job and the checkpoint {self.asked[0]}, and tg.steps has "
-                f"{(job.config.name, job.config.checkpoint)}: give both the same name= and checkpoint="
+                f"tg.resuming() has looked for the checkpoint and the job {self.asked[0]}, and tg.steps has "
+                f"{identity_of(job.config)}: give both the same name= and checkpoint="
             )
         self.files.configure(job.config)
         self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
             will_resume(job.config)
+        if (finished := finished_run(job.config)) is not None:
+            raise end_program(finished, job.config, self.files)
         if job.config.check is not None:
             align_arrays(Zeros.ALL)
         begin_steps()
@@ -161,7 +165,8 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
     UsageError
         An argument is wrong, or the loop has an object that cannot be kept.
     SystemExit
-        The job has ended: it was stopped with a checkpoint (status 75), or another rank has failed.
+        The job has ended: it was stopped with a checkpoint (status 75), or another rank has failed. With
+        ``resume="idempotent"`` it had finished before (status 0).
 
     Examples
     --------
@@ -301,8 +306,8 @@ def resuming(**options: Any) -> bool:
     if _process.session is not None:
         return _process.session.has_resumed
     config = StepsJob(options, number_of_ranks()).config
-    if _process.asked is None or _process.asked[0] != (config.name, config.checkpoint):
-        _process.asked = (config.name, config.checkpoint), will_resume(config)
+    if _process.asked is None or _process.asked[0] != identity_of(config):
+        _process.asked = identity_of(config), will_resume(config)
         _process.files.ask(config, will_resume=_process.asked[1])
     return _process.asked[1]
 

@@ -6,7 +6,7 @@ import gc
 import inspect
 import itertools
 import types
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any, cast
 
@@ -41,6 +41,9 @@ class Items:
         Whether a later run may add items to a loop that has ended.
     last
         A checksum of the last item, which shows whether a resume has drawn the same one. 0: there is none.
+    moves_back, last_as_saved
+        While a loop resumes: functions that give an item the paths that it had when the state was saved, and the
+        checksum of the last item with these paths.
     has_ended
         Whether the current step is the last one, although there are more items.
     """
@@ -50,7 +53,8 @@ class Items:
     def __init__(self, source: Iterable[Any]) -> None:
         self._source = source
         self._start = b""
-        self.last = 0
+        self.last = self.last_as_saved = 0
+        self.moves_back: list[Callable[[Any], Any]] = []
         self.has_ended = False
         self.length: int | None = None
         if isinstance(source, Sized):
@@ -69,7 +73,14 @@ class Items:
         self._before_last()
         for item in itertools.islice(items, 1):
             self.last = checksum_of_item(item)
+            if self.moves_back:
+                self.last_as_saved = checksum_of_item(self._as_saved(item))
             yield item
+
+    def _as_saved(self, item: Any) -> Any:
+        for move in self.moves_back:
+            item = move(item)
+        return item
 
     def _before_last(self) -> None:
         """Prepare for the last item of a stride."""
@@ -137,7 +148,7 @@ class _Listed(_Indexed):
 
     def place(self) -> bytes:
         first = self._source[:1] if isinstance(self._source, list | tuple) else ()
-        return dumps([checksum(one) for one in first if issubclass(type(one), ATOMS)])
+        return dumps([checksum(self._as_saved(one)) for one in first if issubclass(type(one), ATOMS)])
 
     def align(self, place: bytes) -> None:
         if loads(place) != loads(self.place()):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import re
 import socket
 import sys
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from functools import cache
 from typing import Any
 
 from taskgraph.backends.checkpoint_store import CheckpointStore
+from taskgraph.backends.driver_source import default_name
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi import open_communicator
 from taskgraph.base_job import BaseJob
@@ -132,7 +132,7 @@ def will_resume(config: Config) -> bool:
     UsageError
         Its checkpoint has another number of ranks.
     """
-    ranks = tasks_of_checkpoint(numbered(config))
+    ranks = tasks_of_checkpoint(numbered(config), also_finished=config.resume in ("require", "idempotent"))
     if ranks not in (None, config.num_tasks):
         raise UsageError(
             f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now: a "
@@ -159,4 +159,4 @@ def has_finished_before(config: Config) -> bool:
 def _name_of_script() -> str:
     main = sys.modules["__main__"]
     name = getattr(main.__spec__, "name", None) or os.path.basename(getattr(main, "__file__", "")).removesuffix(".py")
-    return re.sub(r"[^A-Za-z0-9_.-]+", "_", name.removesuffix(".__main__")).strip("_.-")[:64] or "program"
+    return default_name(name)

@@ -7,6 +7,7 @@ state of its end, one around the saved step takes that of the start of its step,
 from __future__ import annotations
 
 import logging
+import os
 import time
 import types
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ from typing import Any, Literal
 
 from taskgraph import trace
 from taskgraph._native.steps import Count
+from taskgraph.backends.invocation import moves_since
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loop.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
@@ -27,9 +29,11 @@ from taskgraph.loop.state.gaps import Gap, how_to_register, note_gap
 from taskgraph.loop.state.packed import Packed
 from taskgraph.loop.state.walk import Refused, Unkeepable
 from taskgraph.loop.steps.items import Items
+from taskgraph.loop.steps.outputs.relocation import Relocation
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.variables import Variables
+from taskgraph.loop.steps.working_directory import WorkingDirectory
 from taskgraph.program.framework import LARGE_STATE
 from taskgraph.program.garbage import without_collections
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
@@ -204,6 +208,7 @@ class Loop:
             session.files.begin_loop()
             self._warn_of_many()
         with self._spending(self._outer):
+            self._directory = WorkingDirectory()
             nbytes = self._find_state()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
@@ -215,6 +220,7 @@ class Loop:
             has_inner = mark.has_inner or self._place < len(saved.marks)
             if self._place == len(saved.marks):
                 session.arrive()
+                self._directory.settle()
             if items is not None and (has_inner or not is_large or not mark.state.pickled):
                 session.marks[self._place] = self._frozen() if mark.state.pickled else self._as_made()
         else:
@@ -256,6 +262,9 @@ class Loop:
         """Restore the state of a mark, and return the items from its step on."""
         if mark.loop != self._name:
             raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
+        assert self._session.saved is not None
+        moves = moves_since(self._session.saved.origin.get("temporary", {}), os.environ)
+        self._items.moves_back = [Relocation(new, old).copy for old, new in moves.items()]
         self._items.align(mark.items)
         now = self.count.steps = self._items.length
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
@@ -269,9 +278,11 @@ class Loop:
         items = None if mark.step is None else self._items.resume(0 if has_iterator else mark.step, mark.items)
         if mark.step and not has_iterator:
             self._compare_items(mark)
+        self._items.moves_back = []
+        self._directory.restore(mark.directories, edit, moves)
         if mark.state.pickled:
             with self._refusals(), self._state.places_kept():
-                self._restore(mark)
+                self._restore(mark, [Relocation(old, new) for old, new in moves.items()])
         if has_iterator and items is not None:
             items, self._items.last = self._state.iterator, mark.last_item
         random_state.restore(mark.random)
@@ -285,15 +296,20 @@ class Loop:
         subject = f"the items of the loop in line {self._line}"
         if self._start_of_items and self._session.meetings.rank == 0:
             log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
-        if mark.last_item and self._items.last and mark.last_item != self._items.last:
+        if mark.last_item and self._items.last and mark.last_item not in (self._items.last, self._items.last_as_saved):
             why = f"drawn again, and item {mark.step} is another one than the first time"
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
-    def _restore(self, mark: Mark) -> None:
+    def _restore(self, mark: Mark, moves: list[Relocation]) -> None:
+        """Restore the values. Paths follow the temporary directories in `moves`, and a run that was copied."""
         assert self._session.saved is not None
-        move = self._session.files.relocation(self._session.saved.outputs)
-        self._restore_values(mark if move is None else mark._replace(start=move.start(mark.start, self._state)))
-        if move is not None:
+        of_run = self._session.files.relocation(self._session.saved.outputs)
+        if of_run is not None:
+            moves = [of_run, *moves]
+        for move in moves:
+            mark = mark._replace(start=move.start(mark.start, self._state))
+        self._restore_values(mark)
+        for move in moves:
             move.variables(self._state)
 
     def _restore_values(self, mark: Mark) -> None:
@@ -392,7 +408,7 @@ class Loop:
         random = random_state.take()
         iterator = self._start_of_items if state.pickled and self._state.iterator is not None else 0
         mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
-        return mark._replace(last_item=self._items.last, iterator=iterator)
+        return mark._replace(last_item=self._items.last, iterator=iterator, directories=self._directory.take())
 
     def gap_of(self, error: UsageError) -> Gap:
         """Return why the boundaries are put off, given the error of the last one."""

@@ -127,7 +127,10 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
     for name, why in sorted((damaged | incomplete).items(), reverse=True):
         pass_over(store, name, why)
-    if not complete and not damaged and again is None and ARGUMENTS in config.inputs and (manifests or incomplete):
+    is_afresh = not complete and not damaged and again is None
+    if is_afresh and config.resume == "idempotent" and found.finished:
+        _start_finished_job(store, config)
+    elif is_afresh and ARGUMENTS in config.inputs and (manifests or incomplete):
         why = "has finished. With resume='require' that run would go on" if manifests else "has no complete checkpoint"
         log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
     differs = _difference(complete[0], config) if complete else None
@@ -144,6 +147,20 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
         f"{there} was written by a job with other options: {differs}. Use the same options to resume from it, "
         f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, go on with the new inputs by "
         "resume='changed', or start from scratch with resume='never', which abandons the old state"
+    )
+
+
+def _start_finished_job(store: CheckpointStore, config: Config) -> None:
+    """Warn, or raise `UsageError`, because a job with ``resume="idempotent"`` has finished, and is about to start."""
+    if config.uses_steps:  # its program would have ended by now, had it found the final state
+        raise UsageError(
+            f"job {config.name!r} has finished, but {store.url} has no checkpoint of it that can be read. "
+            "resume='idempotent' keeps its results: give this job another name=, or replace it by resume='auto'"
+        )
+    log.warning(
+        "job %r starts from the beginning, although it has finished: resume='idempotent' skips only a whole program "
+        "that 'taskgraph run' has seen succeed, and whose name=, checkpoint= and resume= are not computed",
+        config.name,
     )
 
 

@@ -128,8 +128,13 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     )
 
 
-def tasks_of_checkpoint(config: Config) -> int | None:
+def tasks_of_checkpoint(config: Config, *, also_finished: bool = True) -> int | None:
     """Return the number of tasks in the newest checkpoint of a job that is about to start; None if it has none.
+
+    Parameters
+    ----------
+    also_finished
+        Whether the checkpoints of a run that has finished count.
 
     Raises
     ------
@@ -139,7 +144,8 @@ def tasks_of_checkpoint(config: Config) -> int | None:
     if config.checkpoint is None or config.resume == "never":
         return None
     store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
-    complete = in_order(ask(store, store.survey).complete, frozenset())
+    found = ask(store, store.survey)
+    complete = in_order(found.complete, frozenset() if also_finished else found.finished)
     return complete[0].num_tasks if complete else None
 
 

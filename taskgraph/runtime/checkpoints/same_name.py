@@ -8,13 +8,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from taskgraph.backends.checkpoint_place import anchored
+from taskgraph.backends.invocation import command_directory
 from taskgraph.config import Config
 
 _LONGEST = 50
 """How much of a name is left if a number follows."""
 
-_finished: dict[tuple[str, str], list[int | None]] = {}
+_finished: dict[tuple[str | None, str], list[int | None]] = {}
 """The numbers of epochs of the jobs that this process has finished, by place of the checkpoints and name."""
+
+
+def identity_of(config: Config) -> tuple[str | None, str]:
+    """Return the place and the name of a job, which are the same before and after a change of directory."""
+    return config.checkpoint and anchored(config.checkpoint, command_directory()), config.name
 
 
 def numbered(config: Config) -> Config:
@@ -24,7 +31,7 @@ def numbered(config: Config) -> Config:
     """
     if config.checkpoint is None:
         return config
-    earlier = _finished.get((config.checkpoint, config.name), ())
+    earlier = _finished.get(identity_of(config), ())
     number = 1 + sum(not _extends(config.epochs, epochs) for epochs in earlier)
     return config if number == 1 else replace(config, name=f"{config.name[:_LONGEST]}.job{number}")
 
@@ -36,4 +43,4 @@ def _extends(epochs: int | None, earlier: int | None) -> bool:
 def has_finished(config: Config) -> None:
     """Note that a job has finished, given its options before `numbered`."""
     if config.checkpoint is not None:
-        _finished.setdefault((config.checkpoint, config.name), []).append(config.epochs)
+        _finished.setdefault(identity_of(config), []).append(config.epochs)

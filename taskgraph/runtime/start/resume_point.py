@@ -29,6 +29,7 @@ from taskgraph.runtime.checkpoints.candidates import (
 )
 from taskgraph.runtime.checkpoints.catalog import ResumePoint
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.runtime.checkpoints.job_arrays import warn_of_unfinished_sibling
 from taskgraph.runtime.checkpoints.values import read_summary
 from taskgraph.runtime.start.site import HERE, ROOT, Site, from_all, together
 from taskgraph.runtime.state.replicas import Conclude, JobDefinition
@@ -141,6 +142,8 @@ def find_resume_point(
     if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
         damaged = {**found.damaged, **useless}
         together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=attempt == 0))
+        if site.rank == ROOT and attempt == 0:
+            warn_of_unfinished_sibling(config)
     return ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id)
 
 
@@ -167,6 +170,7 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
             decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
             return ResumePoint.after(manifest, decision, run, tuple(useless), found.is_extended)
         allow_fresh_start(store, config, {**found.damaged, **useless})
+        warn_of_unfinished_sibling(config)
     return ResumePoint(decision=initial_decision({0: HERE}, layout), run=run, origin=run)
 
 

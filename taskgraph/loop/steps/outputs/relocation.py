@@ -1,11 +1,14 @@
-"""Let a run that was copied or moved name its own files."""
+"""Let a run name its own files after it was copied or moved, or has got another temporary directory."""
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Container
 from pathlib import PurePath
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from taskgraph.loop.resume.edits import Start, text_of
 from taskgraph.loop.state.entries import Slot, entries_of
@@ -14,7 +17,7 @@ from taskgraph.loop.steps.outputs.records import rebased
 
 
 class Relocation(NamedTuple):
-    """The change of the working directory of a run.
+    """The change of the working directory of a run, or of the temporary directory of its batch job.
 
     Attributes
     ----------
@@ -35,9 +38,11 @@ class Relocation(NamedTuple):
         start, back = Start.decode(saved), Relocation(self.new, self.old)
         values = dict(start.values or {})
         for path, one in state.entries().items():
-            value = one.slot.value
-            if path in values and isinstance(value, str | PurePath) and (then := back._moved(value)) is not value:
-                is_same = entries_of([Slot(path, then)], {})[path].digest == values[path][0]
+            if path in values and one.digest != values[path][0]:
+                then = back.copy(one.slot.value)
+                is_same = (
+                    then is not one.slot.value and entries_of([Slot(path, then)], {})[path].digest == values[path][0]
+                )
                 values[path] = (one.digest, one.form, text_of(one)) if is_same else values[path]
         return start._replace(values=values).encode()
 
@@ -47,12 +52,24 @@ class Relocation(NamedTuple):
             if (moved := self._moved(slot.value)) is not slot.value:
                 state.assign(slot, moved)
 
+    def copy(self, value: Any) -> Any:
+        """Return a value with its paths moved, and leave the original as it is."""
+        return self._moved(copy.copy(value) if type(value) in (dict, list, deque, set) else value)
+
     def _moved(self, value: Any) -> Any:
         if type(value) is str or isinstance(value, PurePath):
             path = self.path(str(value))
             return value if path == str(value) else type(value)(path)
+        if type(value) is np.ndarray and value.dtype.kind == "U":
+            paths = [self.path(path) for path in value.ravel().tolist()]
+            return value if paths == value.ravel().tolist() else np.array(paths).reshape(value.shape)
         if type(value) is dict:
             value.update({key: self._moved(one) for key, one in value.items() if isinstance(one, str | PurePath)})
+            keys = [self._moved(key) for key in value]
+            if any(new is not old for new, old in zip(keys, value, strict=True)):
+                pairs = list(zip(keys, value.values(), strict=True))
+                value.clear()
+                value.update(pairs)
         elif type(value) in (list, deque, set, tuple):
             items = [self._moved(one) if isinstance(one, str | PurePath | tuple) else one for one in value]
             if any(new is not old for new, old in zip(items, value, strict=True)):

@@ -1,0 +1,65 @@
+"""Where and with which environment the user has started the program, whatever the program has changed since."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from functools import cache
+
+from taskgraph.config import from_environment
+
+_ALWAYS_OF_JOB = ("SLURM_TMPDIR", "PBS_JOBFS")
+_SOMETIMES_OF_JOB = ("TMPDIR", "LOCAL_SCRATCH")
+"""These may as well name ``/tmp``, or a directory with lasting files. They count if their paths have the job's id."""
+_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
+
+try:
+    _DIRECTORY_AT_IMPORT = os.getcwd()
+except FileNotFoundError:
+    _DIRECTORY_AT_IMPORT = "/"
+
+
+def command_directory() -> str:
+    """Return the directory in which ``taskgraph run`` was started, or else that in which taskgraph was imported."""
+    directory: str | None = from_environment("command_directory", os.environ)
+    if directory and os.path.isdir(directory):  # a container may have mounted it elsewhere
+        return directory
+    return _DIRECTORY_AT_IMPORT
+
+
+@cache
+def inherited_environment() -> Mapping[str, str]:
+    """Return the environment with which this process has started."""
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            entries = os.fsdecode(file.read()).split("\0")
+    except OSError:
+        return dict(os.environ)
+    return dict(entry.partition("=")[::2] for entry in entries if entry)
+
+
+def temporary_directories(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the directories that last only as long as the batch job, by the variables that name them."""
+    ids = [environ[name].partition(".")[0] for name in _JOB_IDS if environ.get(name)]  # PBS appends its server
+    found = {}
+    for name in (*_ALWAYS_OF_JOB, *_SOMETIMES_OF_JOB):
+        path = environ.get(name, "").rstrip("/")
+        has_id = any(re.search(rf"(?<!\d){re.escape(job)}(?!\d)", path) for job in ids)
+        if os.path.isabs(path) and (has_id or name in _ALWAYS_OF_JOB):
+            found[name] = path
+    return found
+
+
+def moves_since(earlier: Mapping[str, str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Return what has taken the place of each of the `temporary_directories` of an earlier batch job."""
+    now = temporary_directories(environ)
+    return {path: now[name] for name, path in earlier.items() if now.get(name, path) != path}
+
+
+def with_moves(text: str, moves: Mapping[str, str]) -> str:
+    """Replace directories at the start of the paths in a text, such as ``--data=/tmp/job7/images``."""
+    if not moves:
+        return text
+    directories = "|".join(map(re.escape, sorted(moves, key=len, reverse=True)))
+    return re.sub(rf"(?<![\w.-])({directories})(?![\w.-])", lambda found: moves[found[1]], text)
