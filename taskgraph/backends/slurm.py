@@ -13,12 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from taskgraph.backends.addresses import takes_connection
 from taskgraph.backends.mpi_version import Mpi
 from taskgraph.backends.processes import blocked
 from taskgraph.errors import UsageError
-from taskgraph.protocol.batch_state import BatchState
 
 _ASK_S = 30.0
 _ANSWER_S = 3.0
@@ -178,6 +178,17 @@ def slurmd_port(environ: Mapping[str, str]) -> int:
     except UsageError:
         match = None
     return int(match[1]) if match else _SLURMD_PORT
+
+
+class BatchState(Enum):
+    """The state of the batch job that a process was started in."""
+
+    RUNS = auto()
+    """The job runs, or its state is unknown."""
+    DESERTED = auto()
+    """Slurm has removed the host of the batch script from the job, but keeps the job running. It will never finish."""
+    OVER = auto()
+    """The job has ended, or was requeued."""
 
 
 def in_batch_job(environ: Mapping[str, str]) -> bool:

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from taskgraph.backends.processes import Process
+from taskgraph.backends.slurm import BatchState
 from taskgraph.errors import UsageError
-from taskgraph.protocol.batch_state import BatchState
 from taskgraph.protocol.keeper_phases import HOLD_S
 from taskgraph.runtime.host.supervised import DIGITS, SupervisedAttempt
 from taskgraph.runtime.keeper.relaunch_wait import AGENT, RelaunchWait

@@ -17,9 +17,9 @@ from contextlib import suppress
 
 from taskgraph.backends import slurm
 from taskgraph.backends.processes import Process, alive, all_processes, environment_of
+from taskgraph.backends.slurm import BatchState
 from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
-from taskgraph.protocol.batch_state import BatchState
 from taskgraph.protocol.keeper_phases import HOLD_S
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 

@@ -59,10 +59,9 @@ def _wait_for_end_of_job() -> None:
     """Wait until Slurm ends the job: a signal may mean only this step. Queue it again if its first host is lost."""
     from taskgraph.backends import slurm
     from taskgraph.errors import UsageError
-    from taskgraph.protocol.batch_state import BatchState
 
     deadline = time.monotonic() + _HOLD_S
-    while slurm.batch_state(os.environ) is BatchState.RUNS and time.monotonic() < deadline:
+    while slurm.batch_state(os.environ) is slurm.BatchState.RUNS and time.monotonic() < deadline:
         time.sleep(2.0)
     with suppress(UsageError):
         slurm.requeue_deserted(os.environ)
