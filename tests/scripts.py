@@ -18,7 +18,7 @@ from taskgraph.testing.spmd import RunningJob
 LIMIT_S = 150.0
 _OF_HYDRA = r"(?s)\n=+\n=   BAD TERMINATION.*?debugging suggestions\n"  # MPICH's launcher prints this after a death
 
-# Each step has a boundary, so that a test knows where its script goes on.
+# Each step has a boundary, so that a test knows where its script goes on. With PACED it has those that a user gets.
 HEAD = """\
 import os, signal, sys, time
 import numpy as np
@@ -27,7 +27,8 @@ import taskgraph as tg
 from taskgraph.loop.steps import stride
 from taskgraph.protocol import pacing
 
-stride.GROWTH, pacing.WORK_PER_COST = 1, 0
+if "PACED" not in os.environ:
+    stride.GROWTH, pacing.WORK_PER_COST = 1, 0
 if "PLAIN" in os.environ:
     tg.steps = lambda *what, **options: (
         iter(range(10**9)) if not what else range(*what) if type(what[0]) is int else what[0]

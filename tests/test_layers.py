@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import re
 import subprocess
@@ -55,10 +56,11 @@ CYTHON_IMPORT = re.compile(
 )
 
 
+@functools.cache
 def modules() -> dict[str, list[Path]]:
     """Return the files of each module: a compiled one has several."""
     found: dict[str, list[Path]] = {}
-    for path in sorted(PACKAGE.rglob("*.py*")):
+    for path in sorted(PACKAGE.rglob("*.p*")):
         if path.suffix in {".py", ".pyi", ".pyx", ".pxd"}:
             parts = path.relative_to(ROOT).with_suffix("").parts
             found.setdefault(".".join(parts).removesuffix(".__init__"), []).append(path)
@@ -99,6 +101,7 @@ def _absolute(name: str, package: tuple[str, ...]) -> str:
     return ".".join([*package[: len(package) - dots + 1], *filter(None, [stem])])
 
 
+@functools.cache
 def imports() -> dict[str, set[str]]:
     """Return for each module those modules of the package that it imports."""
     known = modules()
@@ -162,6 +165,7 @@ def test_no_part_of_loop_imports_a_higher_one_or_its_equal():
     ]
 
 
+@pytest.mark.essential
 def test_a_program_with_steps_loads_nothing_of_run_or_of_testing():
     program = "import sys, taskgraph as tg\nfor _ in tg.steps(2): pass\nprint(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)

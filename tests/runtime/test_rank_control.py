@@ -56,10 +56,12 @@ def away(sidecar: Mock, *, wiped: bool = False) -> None:
     sidecar.ask_end.return_value = Future()  # nothing is answered while etcd is away
 
 
-def test_without_failures_nobody_waits_for_an_etcd_that_is_away():
+def test_without_failures_nobody_waits_for_an_etcd_that_is_away(caplog):
     rank, sidecar, _ = control(must_write=False)
     away(sidecar)
     rank.conclude(0, 0)
+    sidecar.ask_end.assert_not_called()
+    assert "etcd does not answer" in caplog.text
 
 
 @pytest.mark.parametrize("has_etcd", [True, False])
@@ -72,15 +74,19 @@ def test_where_a_death_is_known_in_the_first_generation_nobody_leaves_before_etc
         rank.conclude(0, 0)
 
 
-def test_an_etcd_that_was_wiped_is_not_waited_for():
+def test_an_etcd_that_was_wiped_is_not_waited_for(caplog):
     rank, sidecar, _ = control(must_write=True)
     away(sidecar, wiped=True)
     rank.conclude(0, 0)
+    sidecar.ask_end.assert_not_called()
+    assert "etcd does not answer" in caplog.text
 
 
-def test_an_end_that_etcd_is_slow_to_take_holds_nobody_up_without_failures(monkeypatch):
+def test_an_end_that_etcd_is_slow_to_take_holds_nobody_up_without_failures(monkeypatch, caplog):
     monkeypatch.setattr(rank_control, "END_KNOWN_S", 0.01)
     rank, sidecar, _ = control(must_write=False)
     away(sidecar)
     sidecar.has_etcd = True
     rank.conclude(0, 0)
+    sidecar.ask_end.assert_called_once()
+    assert "etcd did not record the end of the job" in caplog.text
