@@ -1,9 +1,11 @@
 # make demo   set up .venv, then kill a rank of a graph program, and one of a script with tg.steps
-# make test   set up .venv, then pass the checks and the tests
-# make build  set up .venv and compile; done by both of the above, and quick when nothing changed
+# make test   set up .venv, then pass the linters, the types and the quick tests; needs neither root nor PyTorch
+# make test-rest     the other tests: most MPI jobs, and those with PyTorch
+# make test-all      both of these
+# make build  set up .venv and compile; done by all of the above, and quick when nothing changed
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
-# make soak-test     the long series of tests, which `make test` leaves out
+# make soak-test     the long series of tests, which `make test-all` leaves out
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint and zarr
@@ -55,7 +57,7 @@ COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || t
 JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
-.PHONY: build demo test lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
+.PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
     kubernetes-test pythons-test wheels wheel-test browser-test docs pictures clean
 
 build: $(VENV)/.compiled
@@ -75,7 +77,17 @@ demo: build
 	@printf '\n== An mpi4py script with tg.steps in place of range loses a rank in step 3900, and keeps its work.\n'
 	TASKGRAPH_FAULTS='kill rank=1 step=3900' taskgraph run -n 2 examples/steps/relax.py
 
-test: lint types tests
+# The checks use one core each, so they run beside one another.
+test: build $(VENV)/.extra-test
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync types lint
+	@$(MAKE) --no-print-directory tests
+
+test-rest: build $(VENV)/.torch
+	$(PYTEST) -m 'not quick and not soak and not useradd'
+
+test-all:
+	@$(MAKE) --no-print-directory test
+	@$(MAKE) --no-print-directory test-rest
 
 lint: build $(VENV)/.extra-test
 	ruff check .
@@ -86,11 +98,11 @@ types: build $(VENV)/.extra-test
 	mypy
 	python buildsystem/check_stubs.py
 
-tests: build $(VENV)/.torch
-	$(PYTEST)
+tests: build $(VENV)/.extra-test
+	$(PYTEST) -m quick
 
 soak-test: build $(VENV)/.torch
-	$(PYTEST) -m soak
+	$(PYTEST) -m 'soak and not useradd'
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
@@ -139,6 +151,7 @@ gpu-test: build $(VENV)/.torch
 
 cluster-test: build $(VENV)/.torch
 	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
+	python -m pytest -W error -m useradd
 
 scale-test: build $(VENV)/.extra-test
 	python -m pytest -W error -s tests/scale

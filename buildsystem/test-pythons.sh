@@ -15,7 +15,7 @@ TESTS=(
 command -v etcd >/dev/null || { buildsystem/get-etcd.sh "$home/bin" && PATH=$home/bin:$PATH; }
 copy_source
 cd "$home/source"
-# Large libraries take longer to install than all of this, and `make test` has their programs.
+# Large libraries take longer to install than all of this, and `make test-rest` has their programs.
 libraries='torch|pandas|scipy|sklearn|matplotlib|numba|sympy|mpmath|shapely|rustworkx'
 mapfile -t left_out < <(grep -lwE "$libraries" tests/loop/corpus/*/*.py |
     sed -E 's|.*/corpus/(.*)\.py|--deselect=tests/loop/test_corpus.py::test_it_is_kept[\1]|')

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -12,21 +11,23 @@ from hypothesis import settings
 
 from taskgraph.loop.state import audit
 from taskgraph.testing import spmd
+from tests import selection
 
 settings.register_profile("no time limits", deadline=None)  # a busy machine is no failure
 settings.load_profile("no time limits")
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # the idle threads of libraries would spin while other tests wait
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Let ``make test`` run without PyTorch: it does not open the files that import it, and none of them is quick."""
+    is_for_quick_tests = config.getoption("markexpr") == "quick" and collection_path.match("test_*.py")
+    return True if is_for_quick_tests and selection.imports_torch(collection_path) else None
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark as ``soak`` the cases that ``soak_except`` does not name."""
-    seen: Counter[object] = Counter()
-    for item in items:
-        if marker := item.get_closest_marker("soak_except"):
-            if seen[item.function] not in marker.args:
-                item.add_marker(pytest.mark.soak)
-            seen[item.function] += 1
+    """Set the markers by which the targets of the Makefile choose their tests."""
+    selection.mark(items)
 
 
 class Jobs:

@@ -144,6 +144,7 @@ def test_the_demo_runs_the_script_of_the_readme(tmp_path):
     assert list(map(ast.dump, shown.body)) == list(map(ast.dump, example.body[1:]))
 
 
+@pytest.mark.essential
 def test_the_graph_of_the_readme_survives_its_kill_and_prints_what_the_readme_shows(mpirun, tmp_path):
     script, fault, shown = from_readme("ring.py", tmp_path)
     assert in_one_process(script).splitlines() == killed(mpirun, script, fault).stdout.splitlines() == shown

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from importlib import metadata
 
+import pytest
+
 import taskgraph
 
 PUBLIC = {
@@ -52,6 +54,7 @@ def test_the_version_is_the_installed_one():
     assert taskgraph.__version__ == metadata.version("taskgraph-mpi")
 
 
+@pytest.mark.essential
 def test_importing_taskgraph_starts_neither_mpi_nor_a_client_of_etcd():
     code = """
 import sys, taskgraph

@@ -6,6 +6,8 @@ import subprocess
 import sys
 import zipfile
 
+import pytest
+
 from taskgraph.loop.state.entry_points import entry_points_of
 
 POINTS = "[some.group]\nname = module:function\n"
@@ -19,12 +21,14 @@ def imported_by(*words, cwd=None):
     return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
 
 
+@pytest.mark.essential
 def test_the_supervisor_imports_neither_numpy_nor_grpc():
     modules = imported_by("-m", "taskgraph", "run", "--dry-run", "-n", "1", "script.py")
     assert "taskgraph.runtime.supervisor.supervisor" in modules
     assert not modules & {"numpy", "grpc", "http.client"}
 
 
+@pytest.mark.essential
 def test_a_keeper_does_not_import_numpy(tmp_path):
     from taskgraph.runtime.keeper import __main__ as keeper
 

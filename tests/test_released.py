@@ -14,6 +14,7 @@ from tests.released import samples
 from tests.released.interface import interface
 
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json"))
+ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "outputs"), ("fa7803d", "variables")]
 GRAPHS = [release for release, program in SAMPLES if program == "graph"]
 
 
@@ -24,7 +25,10 @@ def expected(release: str, program: str) -> samples.Outcome:
     return samples.Outcome(recorded["steps"], recorded["result"])
 
 
-@pytest.mark.parametrize(("release", "program"), SAMPLES)
+@pytest.mark.parametrize(
+    ("release", "program"),
+    [pytest.param(*sample, marks=pytest.mark.essential if sample in ESSENTIAL else ()) for sample in SAMPLES],
+)
 def test_a_checkpoint_of_a_release_is_resumed_to_the_same_bits(tmp_path, release, program):
     right = expected(release, program)
     samples.unpack(release, program, tmp_path)

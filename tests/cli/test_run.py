@@ -78,6 +78,7 @@ def test_a_loop_program_has_a_task_for_each_rank_of_the_first_launch(tmp_path):
     assert done.stdout.count("tasks: 3") == 3, done
 
 
+@pytest.mark.essential
 def test_a_job_to_which_nothing_happens_is_launched_once_and_its_status_is_the_jobs():
     with supervised([2, 10, 0, "stops"], ranks=2) as job:
         done = job.finish(LIMIT_S)

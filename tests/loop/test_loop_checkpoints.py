@@ -44,6 +44,7 @@ def two_loops(comm, folder, rate=1.0):
     return x.tobytes()
 
 
+@pytest.mark.slow
 def test_a_program_that_was_interrupted_goes_on(tmp_path):
     whole = tg.run(two_loops, args=(tmp_path,), tasks=2, progress="off")
     log = (tmp_path / "log1").read_text()
@@ -128,6 +129,7 @@ def with_another_variable(comm, folder, number):
 with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualname="stops_at_10")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "number", "found"),
     [
@@ -239,6 +241,7 @@ def with_shared_settings(comm, folder, n, options):
     return found[:2], len(decay)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "inputs", "factor", "found"),
     [

@@ -89,6 +89,7 @@ def chunks_of_a_table(comm, path):
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [lines, bytes_and_their_end, rows, opened_again_in_the_loop, a_generator, chunks_of_a_table],

@@ -83,6 +83,7 @@ def test_a_mistake_is_named_in_one_process(mistake):
         tg.run(in_each_step, args=(mistake,), tasks=2, progress="off")
 
 
+@pytest.mark.slow
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("mistake", [only_the_root_broadcasts, waits_for_any, both_send_synchronously])
 def test_a_mistake_is_named_under_mpi(mistake):

@@ -306,6 +306,7 @@ def holds_a_lock(comm):
             lock.acquire()
 
 
+@pytest.mark.slow
 def test_it_is_told_that_a_failure_would_lose_it(caplog):
     tg.run(holds_a_lock, tasks=1, progress="off", rehearse=1)
     assert "lock is a lock that is held before a step" in caplog.text

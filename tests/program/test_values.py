@@ -84,6 +84,7 @@ def test_every_array_arrives_as_it_is(ranks, recipe):
     assert_arrived(got, array)
 
 
+@pytest.mark.essential
 def test_every_array_arrives_as_it_is_over_mpi(mpirun, tmp_path):
     many: list[Recipe] = []
 

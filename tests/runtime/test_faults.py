@@ -183,6 +183,7 @@ def without(tmp_path_factory):
     return read(directory)
 
 
+@pytest.mark.essential
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("some", "alive", "hosts"),

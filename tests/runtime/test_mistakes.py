@@ -164,6 +164,7 @@ def test_a_fault_of_ours_on_one_rank_while_the_job_starts_ends_it(mpirun):
     assert "rank 1: the job could not start: OSError: no room for a fault" in line
 
 
+@pytest.mark.essential
 def test_a_cycle_over_ranks_is_found_and_named(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=["cycle"])
     assert done.status == 1
@@ -205,6 +206,7 @@ def test_an_interrupt_from_the_terminal_ends_a_job_without_many_words(mpirun):
     assert len(lines_of_ours(done.stderr)) <= 1
 
 
+@pytest.mark.essential
 def test_a_killed_mpirun_leaves_no_rank_no_etcd_and_no_file(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=["stays in C code"])
     job.wait_for_line("in C")

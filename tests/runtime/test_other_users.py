@@ -28,16 +28,14 @@ from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.testing import mpirun as launcher
 from taskgraph.testing.leftovers import processes
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or USERADD is None, reason="only root can make other users, by useradd"
-)
-
 RUN = "0123456789abcdef"
 ROOT = User("root", 0)
 
 
 @pytest.fixture(scope="module")
 def users() -> Iterator[list[User]]:
+    if os.geteuid() != 0 or USERADD is None:
+        pytest.skip("only root can make other users, by useradd")
     made: list[User] = []
     try:
         for name in ("mallory", "victim"):
@@ -88,6 +86,7 @@ def lay_false_trails(shared: Path, victim: User, files: list[LeftFile]) -> None:
         open_to_all(make_directory(host / "ranks") / "0", dead + json.dumps(files))
 
 
+@pytest.mark.useradd
 def test_no_file_is_deleted_because_a_stranger_lists_it(shared: Path, mallory: User, victim: User) -> None:
     def keep_files() -> None:
         home = shared / "home"
@@ -103,6 +102,7 @@ def test_no_file_is_deleted_because_a_stranger_lists_it(shared: Path, mallory: U
     assert removed == "[]"
 
 
+@pytest.mark.useradd
 def test_nobody_waits_for_a_pipe_that_a_stranger_has_put_in_place_of_a_file(shared: Path, mallory: User, victim: User):
     def put_pipes() -> None:
         os.mkfifo(shared / f"taskgraph-{victim.uid}", 0o666)
@@ -114,6 +114,7 @@ def test_nobody_waits_for_a_pipe_that_a_stranger_has_put_in_place_of_a_file(shar
     assert victim.does(partial(remove_stale_runs, shared)) == "[]"
 
 
+@pytest.mark.useradd
 def test_names_that_a_stranger_has_taken_are_left_to_him_and_he_is_named_once(
     shared: Path, mallory: User, victim: User
 ) -> None:
@@ -163,6 +164,7 @@ sys.exit(job.start())
 
 
 @pytest.mark.soak
+@pytest.mark.useradd
 def test_a_job_runs_where_a_stranger_was_first_and_says_so(mallory: User, tmp_path: Path) -> None:
     """In shared memory of its own, as other jobs on this machine use the real one."""
     first = f"mount -t tmpfs -o mode=1777 tmpfs /dev/shm && install -d -o {mallory.uid} /dev/shm/taskgraph-0"
@@ -193,6 +195,7 @@ def ports_of(pid: int) -> list[int]:
     return [int(of[1].rpartition(":")[2], 16) for of in lines if of[3] == "0A" and f"socket:[{of[9]}]" in links]
 
 
+@pytest.mark.useradd
 def test_a_stranger_cannot_end_a_job_through_its_etcd(mallory: User, mpirun) -> None:
     def say_that_it_is_over(ports: list[int]) -> list[int]:
         """Write the key by which a job ends, at every port that takes it."""
@@ -236,6 +239,7 @@ def test_ranks_of_one_machine_listen_at_no_port(mpirun, ulfm: bool) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.useradd
 def test_who_has_started_mpi_before_the_job_is_told_once_that_others_can_connect(mpirun, mallory: User) -> None:
     with subprocess.Popen(["sleep", "60"], user=mallory.uid) as somebody:
         done = mpirun.run("from mpi4py import MPI\n" + JOB, ranks=2, args=[1])

@@ -82,6 +82,7 @@ OF_PROGRAM = {
 }
 
 
+@pytest.mark.essential(0)
 @pytest.mark.soak_except(0, 1, 5, 6)
 @pytest.mark.parametrize(("source", "text"), OF_RANKS.values(), ids=OF_RANKS)
 def test_ranks_that_disagree_end_the_job(tmp_path, source, text):

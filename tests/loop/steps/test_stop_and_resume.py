@@ -37,6 +37,7 @@ def stopped(script, *arguments, **options):
     return done
 
 
+@pytest.mark.essential
 def test_a_stopped_job_goes_on_with_as_many_ranks(tmp_path):
     script = write(tmp_path, f"\n    began = time.time(){STOPPABLE}    took = time.time() - began")
     stopped(script)
@@ -93,6 +94,7 @@ def test_another_input_deck_is_refused(tmp_path):
     assert "deck has changed, and so rate begins as 5.0, not 1.0" in done.stderr
 
 
+@pytest.mark.essential
 def test_an_error_is_not_launched_again_and_leaves_a_checkpoint(tmp_path):
     source = """
         total = 0

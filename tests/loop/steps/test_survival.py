@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.scripts import run, survives, write
+from tests.scripts import files_in, run, survives, write
 
 SUMS = """
     u, total = np.arange(2000.0) + comm.rank, np.empty(2000)
@@ -17,6 +17,7 @@ SUMS = """
 """
 
 
+@pytest.mark.essential
 def test_a_script_without_functions_keeps_its_variables_files_and_calls(tmp_path):
     (tmp_path / "plain").mkdir(), (tmp_path / "protected").mkdir()
     for name in ("plain", "protected"):
@@ -131,6 +132,7 @@ def test_a_loop_that_was_left_by_return_runs_again_and_a_length_is_only_a_hint(t
     survives(tmp_path, source, "step 1")
 
 
+@pytest.mark.essential
 def test_the_snapshots_of_a_lost_host_come_from_its_backup(tmp_path):
     options = {"ranks": 4, "ranks_per_host": 2, "backups": 1, "lease_s": 2, "faults": "kill-host rank=2 step=7"}
     survives(tmp_path, SUMS, "step 7", **options)
@@ -219,3 +221,24 @@ def test_a_death_within_the_engine_is_survived(tmp_path, phase):
     done = run(write(tmp_path, SUMS), faults=f"kill rank=1 {step or 'step=11'} phase={phase}")
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert "fault injected" in done.stderr
+
+
+@pytest.mark.essential
+def test_with_the_default_pacing_a_script_goes_on_at_an_earlier_boundary(tmp_path):
+    source = """
+        u, total = np.arange(2000.0) + comm.rank, np.empty(2000)
+        with open(f"{comm.rank}.txt", "w") as log:
+            for step in tg.steps(600):
+                comm.Allreduce(u, total)
+                u = np.sin(total) + step
+                print(step, u[0], file=log)
+                if step == 500:
+                    die_once()
+        say(comm.gather(u.sum()))
+    """
+    plain = run(write(tmp_path / "plain", source), env={"PLAIN": ""})
+    done = run(write(tmp_path / "protected", source), env={"PACED": ""})
+    assert (done.status, done.stdout) == (0, plain.stdout), (done, plain)
+    (step,) = re.findall(r"goes on at step (\d+)", done.stderr)
+    assert int(step) <= 500  # which one depends on the speed of the machine
+    assert files_in(tmp_path / "protected") == files_in(tmp_path / "plain")

@@ -57,6 +57,7 @@ def objects(url: str) -> dict[str, str]:
     return {path: about["ETag"] for path, about in files.items() if "/live." not in path}
 
 
+@pytest.mark.slow
 def test_a_job_outlasts_a_slow_and_busy_store_and_goes_on_from_its_newest_checkpoint(s3, url, right, capfd):
     newest = fail_in(url, 14)
     errors = ["SlowDown"] * 3
@@ -113,6 +114,7 @@ def test_rights_on_a_prefix_suffice_to_write_resume_and_prune(s3, url, right, ca
     assert "NO CHECKPOINT" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 1 << 20])
 def test_an_abandoned_file_is_never_published_and_leaves_an_earlier_one_alone(s3, url, size):
     store, state = CheckpointStore(url, "job"), {"w": np.zeros(size)}

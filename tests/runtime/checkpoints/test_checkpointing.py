@@ -89,6 +89,7 @@ def killed_in(job: Job, epoch: int, **options) -> None:
     running.finish(LIMIT_S)
 
 
+@pytest.mark.essential
 def test_a_job_that_was_killed_goes_on_from_the_newest_complete_checkpoint_on_any_number_of_ranks(job):
     killed_in(job, 17)
     newest = max(job.complete())
@@ -139,6 +140,7 @@ def test_after_a_job_that_has_finished_the_next_begins_afresh(job):
     assert_right(done, EPOCHS)
 
 
+@pytest.mark.essential
 def test_where_all_copies_of_a_task_are_lost_the_same_run_goes_back_to_the_checkpoint(job):
     faults = "; ".join(str(kill_host(number, epoch=27)) for number in (1, 2))  # tasks 1 and 2, and all their copies
     done = job.run(ranks=4, ranks_per_host=1, faults=faults, pause_s=0.02)
