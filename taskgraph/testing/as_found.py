@@ -13,8 +13,9 @@ from pathlib import Path
 from taskgraph.backends.preload import LIBRARY
 from taskgraph.loop.steps.outputs.journal import FileJournal
 from taskgraph.loop.steps.outputs.places import OUTER, directory_of_check
-from taskgraph.loop.steps.outputs.recorder import FileRecorder, scope
-from taskgraph.loop.steps.outputs.way_back import listed
+from taskgraph.loop.steps.outputs.recorder import FileRecorder
+from taskgraph.loop.steps.outputs.report import listed, shown
+from taskgraph.loop.steps.outputs.scope import scope
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ def files_as_found(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
         return
     jobs = directory_of_check(root, recorder.address)
     own = jobs.with_name(f"{jobs.name}-before")
-    recorder.follow(scope(root, [], [], in_children=True), in_children=False)
+    recorder.follow(scope(root, [], [], follows_all=True))
     recorder.record_start(own / "start")
     with tempfile.TemporaryDirectory(prefix="taskgraph-") as folder:
         copies = [str(shutil.copy(LIBRARY, Path(folder, name))) for name in ("inner.so", "outer.so")]
@@ -47,10 +48,14 @@ def files_as_found(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
 
 
 def _undo(own: Path, jobs: Path) -> None:
-    if left := FileJournal(own / "undo").undo_all(own / "start"):
-        log.warning("these files are not as they were: %s. Their old content may be in %s", listed(left), own)
-    attics = [FileJournal(one).attic.directory for one in jobs.glob("*")]
-    for directory in (*attics, jobs, *([] if left else [own])):
+    journal = FileJournal(own / f"{jobs.name}.0")
+    left = journal.undo_all(own / "start")
+    for why in dict.fromkeys(left.values()):
+        log.warning("these files are not as they were: %s (%s)", listed(one for one in left if left[one] == why), why)
+    if journal.stash.clear_out():
+        log.warning("their old content is in %s", shown(journal.stash.directory))
+    stashes = [FileJournal(one).stash.directory for one in jobs.glob("*")]
+    for directory in (*stashes, jobs, own):
         shutil.rmtree(directory, ignore_errors=True)
     for directory in (own.parent / "undone", own.parent):
         with suppress(OSError):

@@ -75,7 +75,7 @@ CHANGES = [
 
 
 def change(rng):
-    with suppress(OSError):
+    with suppress(OSError, ValueError):  # an empty file cannot be mapped
         rng.choice(CHANGES)(rng, rng.choice(NAMES))
 
 
@@ -130,8 +130,8 @@ def live(seed, life, store):
         if not states or (number > first and fate.random() < 0.4):
             files.flush()
             contents, mark = files.contents(), files.advance(number)
-            if files._trimmer is not None:
-                files._trimmer.join()
+            if files._leader is not None:
+                files._leader.trimmer.join()
             die(0.04 * bool(states))
             states.append((number, mark, contents))
             save()

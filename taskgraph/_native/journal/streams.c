@@ -1,12 +1,6 @@
 /* The streams of C and C++. The writes of the former stay within libc, so one is taken to append until it seeks. */
 #include "journal.h"
 
-#include <errno.h>
-#include <fcntl.h>
-#include <stdio.h>
-#include <string.h>
-#include <unistd.h>
-
 enum { FILEBUF_WORDS = 24 };
 
 /* The stream on each descriptor. A std::filebuf opens one too, and has a buffer of its own that fflush does not know.
@@ -33,17 +27,19 @@ static FILE *note(int fd, FILE *stream) {
     return stream;
 }
 
+bool has_stream(int fd) { return streams[fd].stream; }
+
 static void may_write_from_here(FILE *stream) {
     int error = errno, fd = descriptor_of(stream);
-    if (is_being_written(fd)) before_write(fd, ftello(stream), TO_THE_END);
+    if (is_being_written(fd)) before_blind_write(fd, ftello(stream), TO_THE_END);
     errno = error;
 }
 
-#define OPENING(call)                                           \
-    Change change;                                              \
-    before_open(&change, AT_FDCWD, path, flags_of(mode), true); \
-    FILE *stream = call;                                        \
-    after_open(&change, descriptor_of(stream));                 \
+#define OPENING(call)                                                             \
+    Change change;                                                                \
+    bool goes_ahead = before_open(&change, AT_FDCWD, path, flags_of(mode), true); \
+    FILE *stream = goes_ahead ? call : NULL;                                      \
+    after_open(&change, descriptor_of(stream));                                   \
     return note(descriptor_of(stream), stream);
 #define SEEKING(call)  \
     int result = call; \
@@ -65,7 +61,7 @@ int fsetpos64(FILE *stream, const fpos64_t *position) { SEEKING(NEXT(fsetpos64)(
 void rewind(FILE *stream) { NEXT(rewind)(stream), may_write_from_here(stream); }
 
 FILE *fdopen(int fd, const char *mode) {
-    if (flags_of(mode) & O_ACCMODE) before_write(fd, AT_POSITION, TO_THE_END);
+    if (flags_of(mode) & O_ACCMODE) before_blind_write(fd, AT_POSITION, TO_THE_END);
     return note(fd, NEXT(fdopen)(fd, mode));
 }
 

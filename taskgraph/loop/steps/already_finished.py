@@ -46,7 +46,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
     meet = partial(meet_after_job, ranks)
     if run.manifest.final:  # an earlier state would cut the results
         state = run.store.patiently(lambda: _final_state(run, rank))
-        files.start(meet, resumes=True)
+        files.start(meet, resumes=True, is_first_rank=rank == 0)
         files.restore(state.outputs, state.files, meet, is_edited=False)
         files.finish()
     files.leave()

@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.backends.driver_source import default_name
 from taskgraph.backends.launcher import Launched, detect
 from taskgraph.backends.mpi import open_communicator
@@ -22,7 +21,6 @@ from taskgraph.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.protocol.ending import Ending
-from taskgraph.runtime.checkpoints.candidates import ask
 from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.checkpoints.schedule import NEVER_S
@@ -140,20 +138,6 @@ def will_resume(config: Config) -> bool:
         )
     attempt = SupervisedAttempt.of(config.supervised)
     return ranks is not None or (attempt is not None and attempt.has_state)
-
-
-def has_finished_before(config: Config) -> bool:
-    """Return whether the store holds a finished run of this job, also if a later run is unfinished.
-
-    Raises
-    ------
-    CheckpointError
-        The store cannot be read.
-    """
-    if config.checkpoint is None:
-        return False
-    store = CheckpointStore(config.checkpoint, numbered(config).name, patience_s=config.checkpoint_timeout_s)
-    return bool(ask(store, store.finished))
 
 
 def _name_of_script() -> str:

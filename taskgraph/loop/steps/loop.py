@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 import types
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -140,6 +141,7 @@ class Loop:
             first = count.step
             if self._outer is None and (every := self._session.job.checkpoint_steps):
                 stride.end_within(every - first % every)
+            self._note_progress(first, first + stride.left)
             for item in self._items.stride(items, stride.left):
                 counter[0] += 1
                 if trace.hook is not None:
@@ -157,6 +159,11 @@ class Loop:
             if self._meet() and self._has_inner and stride.steps == 1:
                 with self._spending(self):
                     marks[place] = self._frozen()
+
+    def _note_progress(self, reached: int, until: int) -> None:
+        session = self._session
+        if self._outer is None and session.saved is None:
+            session.files.note_progress((session.steps_before, reached), (session.steps_before, until))
 
     def _trace(self) -> None:
         trace.reached("state", self)
@@ -357,6 +364,7 @@ class Loop:
             is_last, place = self._outer is None, f"at the end of {self._name}"
             if session.meet(place, 0.0, needs_boundary=is_last or session.has_calls, is_last=is_last)[1]:
                 saved = session.take_boundary(lambda: self._take(is_over=not can_go_on), is_end=True)
+            self._note_progress(sys.maxsize - 1, sys.maxsize)  # the code after the loop is over when the next one is
         self._note_end(saved, can_go_on=can_go_on)
 
     def _leave(self) -> None:

@@ -159,7 +159,7 @@ class Session:
             self._origin = self._provenance.describe(()) | {"in_flight_at_start": 0}
         with self._in_engine(may_call=True):
             self._engine.next_epoch()
-        self.files.start(self._meet_for_files, resumes=self.saved is not None)
+        self.files.start(self._meet_for_files, resumes=self.saved is not None, is_first_rank=self.meetings.rank == 0)
         config = self.job.config
         self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
         self._first_boundary = self._engine.epoch + (self.saved is None)
@@ -280,8 +280,8 @@ class Session:
         with self._in_engine():
             is_ready = state is None or self._is_ready(state)
             is_put_off = not (is_ready or self._is_urgent or is_end)
-            has_failed, has_calls, is_put_off_anywhere, has_news = self.meetings.meet(
-                "at a boundary", state is None, self._has_calls, is_put_off, self.verdict.has_news
+            has_failed, has_calls, is_put_off_anywhere, has_news, latest = self.meetings.meet(
+                "at a boundary", state is None, self._has_calls, is_put_off, self.verdict.has_news, self.files.clock()
             )
             if has_news:
                 self.verdict.share()
@@ -291,7 +291,7 @@ class Session:
             if state is not None and not has_failed:
                 self.verdict.saved()
                 self._state = state._replace(
-                    gaps=self.verdict.lossy, outputs=self.files.advance(self._engine.epoch + 1)
+                    gaps=self.verdict.lossy, outputs=self.files.advance(self._engine.epoch + 1, int(latest))
                 )
                 self._next_epoch(is_written=bool(self._heard) or (self._wants_checkpoint and not is_end))
                 if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
@@ -411,8 +411,9 @@ class Session:
         except JobOver as over:
             if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
                 meet = partial(meet_after_job, self.job.config.num_tasks)
-                self.files.start(meet, resumes=True)
+                self.files.start(meet, resumes=True, is_first_rank=self.meetings.rank == 0)
                 self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False)
+                self.files.conclude()
                 self.files.finish()
             self.files.leave()
             raise SystemExit(over.status) from None
@@ -435,6 +436,7 @@ class Session:
         if not self.is_over:
             self._end_job()
         self.verdict.sum_up()
+        self.files.report.sum_up()
 
     def _end_job(self) -> None:
         with suppress(JobOver, ProgramFailed, SystemExit):
@@ -454,7 +456,7 @@ class Session:
             if self.meetings.meet("at the end of the program", self.verdict.has_news)[0]:
                 self.verdict.share(may_raise=False)
             self._state = self._state._replace(outputs=self.files.advance(self._engine.epoch + 1))
-            self.files.prove()
+            self.files.conclude()
             self._state = self._state._replace(
                 has_returned=True, marks=(), next_step=None, at_end=self._at_end, files=files, time=time.time_ns()
             )
@@ -489,6 +491,7 @@ class Session:
     def _use(self, checkpoints: Requests) -> None:
         self._checkpoints = checkpoints
         checkpoints.amend_stops(self._amend_stop)
+        checkpoints.before_each(self.files.sync)
 
     def _amend_stop(self, ending: Ending, boundary: Epoch) -> Ending:
         """Let a job that cannot be saved any more, and has saved no step, not ask to be queued again."""

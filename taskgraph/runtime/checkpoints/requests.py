@@ -23,6 +23,9 @@ class Requests(Protocol):
     def amend_stops(self, amend: Amend) -> None:
         """Let a function have the last word on each stop. Any thread may call it."""
 
+    def before_each(self, prepare: Callable[[], None]) -> None:
+        """Let the thread that writes a checkpoint call a function first."""
+
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """Write the boundary that comes next. With `goes_on`, a job that was told to stop does not stop there."""
 

@@ -94,6 +94,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._num_signals = 0
         self._stop: Stop | None = None
         self._amend: Amend = as_it_is
+        self._prepare: Callable[[], None] = lambda: None
         self._asked_for: Epoch | None = None
         self._watcher: threading.Thread | None = None
         self._forced: Ending | None = None
@@ -109,6 +110,10 @@ class SingleProcessCheckpoints(NoSnapshots):
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""
         self._amend = amend
+
+    def before_each(self, prepare: Callable[[], None]) -> None:
+        """See `Requests`."""
+        self._prepare = prepare
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """See `Requests`."""
@@ -322,6 +327,7 @@ class SingleProcessCheckpoints(NoSnapshots):
                 self._schedule.due = 0.0
 
     def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False) -> None:
+        self._prepare()
         store = self._catalog.store
         base = None if final else self._catalog.base()
         store.prepare(name)

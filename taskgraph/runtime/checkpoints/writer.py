@@ -98,6 +98,7 @@ class CheckpointThread:
         self._complete = rounds.newest
         self._failed: CheckpointFailed | None = None
         self._writing_s = 0.0
+        self._prepare: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
         self._stop_request: StopRequested | None = None
         self._stops_requested = 0
@@ -142,6 +143,10 @@ class CheckpointThread:
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""
         self._rounds.amend = amend
+
+    def before_each(self, prepare: Callable[[], None]) -> None:
+        """See `Requests`."""
+        self._prepare = prepare
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """See `Requests`."""
@@ -321,6 +326,7 @@ class CheckpointThread:
         self, name: Name, base: Name | None, decision: Decision, may_go_on: Callable[[], bool]
     ) -> str | None:
         """Write the files of this rank's tasks. Return None, or why it failed: empty if the snapshots are gone."""
+        self._prepare()
         try:
             self._files.prepare(name)
             tasks = decision.layout.primaries_of(self._rank)

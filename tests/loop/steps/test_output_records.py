@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.loop.steps.outputs.plan import merged
+from taskgraph.loop.steps.outputs.compaction import merged
 from taskgraph.loop.steps.outputs.records import LOOP, Change, DamagedJournal, decode, encode
 from taskgraph.loop.steps.outputs.streams import earlier_names
 

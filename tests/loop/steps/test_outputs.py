@@ -98,7 +98,7 @@ def test_only_files_go_back_that_the_job_has_made_and_its_loops_have_changed(tmp
             for path in ("sweep.csv", "named.csv", "emptied.csv", "made.csv", ".cache/hits", "../elsewhere/temporary"):
                 append(path, step)
             print(step, file=held, flush=True)
-            pathlib.Path(f"inbox/{{step}}").unlink(missing_ok=True)
+            pathlib.Path(f"inbox/{{step}}").unlink()
             subprocess.run(f"echo {{step}} >> of_child.txt; echo {{step}} >> of_child_named.txt", shell=True)
             tg.on_commit(append, "calls.txt", step)
         comm.Barrier()
@@ -116,7 +116,8 @@ def test_only_files_go_back_that_the_job_has_made_and_its_loops_have_changed(tmp
         "starts.txt": "start\nstart\n",
     }
     assert (tmp_path / "elsewhere/temporary").read_text() == twice
-    assert "held.csv, inbox/5, sweep.csv (they were there before the job" in done.stderr
+    assert "held.csv, sweep.csv (they were there before the job" in done.stderr
+    assert "of_child.txt (a child process has changed them" in done.stderr
     assert not (work / HOME).exists()
 
 
@@ -145,7 +146,7 @@ def test_a_file_that_somebody_else_has_changed_is_left_alone(tmp_path, ranks):
 
 @pytest.mark.soak
 def test_a_table_that_this_job_has_begun_keeps_the_rows_of_another_job(tmp_path):
-    other = "step in (2, 5) and once(step) and os.system('sleep 0.02; echo other >> table')"
+    other = "step in (2, 5) and once(step) and os.system('sleep 0.02; env -i sh -c \"echo other >> table\"')"
     done = resumed(failed_in_step_5(tmp_path, f"        {other}\n        append('table', step)"))
     assert (tmp_path / "table").read_text() == lines(0, 1, "other", 2, 3, 4, "other", 5, 5, 6, 7)
     assert "table (somebody else has changed them)" in done.stderr
@@ -165,8 +166,8 @@ def test_calls_and_markers_stay_and_what_is_undone_is_kept(tmp_path, ranks):
     assert (tmp_path / "calls").read_text() == lines(*range(8))
     assert (tmp_path / "log").read_text() == lines(*(f"{step} {step >= 5}" for step in range(8)))
     assert (tmp_path / "marker").exists()
-    assert not (tmp_path / "only the first time").exists()
-    assert kept(tmp_path) == b"5 False\na result\n"
+    assert (tmp_path / "only the first time").read_text() == "a result\n"
+    assert kept(tmp_path) == b"5 False\n"
     assert done.stderr.count(f"is in {HOME}/undone/") == 1
     assert "do not go back" not in done.stderr
 
@@ -249,7 +250,7 @@ def _scribble(home):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("harm", "said"), [(shutil.rmtree, "is missing"), (_scribble, "a line of it is damaged")])
+@pytest.mark.parametrize(("harm", "said"), [(shutil.rmtree, "is missing"), (_scribble, "is damaged")])
 def test_without_its_journal_a_job_names_its_files_and_restores_the_small_ones(tmp_path, harm, said):
     body = "        append('log', step), print(step, file=held)"
     script = failed_in_step_5(tmp_path, body, "    held = open('held', 'w')")
@@ -257,8 +258,7 @@ def test_without_its_journal_a_job_names_its_files_and_restores_the_small_ones(t
     done = resumed(script)
     assert (tmp_path / "held").read_text() == lines(*range(8))
     assert (tmp_path / "log").read_text() == lines(*range(6), *range(5, 8))
-    assert "such as held, log" in done.stderr
-    assert said in done.stderr
+    assert re.search(rf"run: log\b.* \(the journal {said}\)", done.stderr)
 
 
 @pytest.mark.soak

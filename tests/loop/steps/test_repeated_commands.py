@@ -11,8 +11,6 @@ from click.testing import CliRunner
 import taskgraph as tg
 from taskgraph.backends.driver_source import literal_options, source_of
 from taskgraph.cli.main import main
-from taskgraph.config import Config
-from taskgraph.loop.steps.job import has_finished_before
 from tests.scripts import LIMIT_S, run, write
 
 LOGGED = """
@@ -31,11 +29,8 @@ STOPS = {"JOB_STOPS": ""}
 
 def test_a_run_that_starts_afresh_keeps_the_final_state_of_the_last_one(tmp_path):
     script, saved = write(tmp_path, LOGGED), str(tmp_path / "saved")
-    config = Config(name="script", num_tasks=1, checkpoint=saved)
-    assert not has_finished_before(config)
     assert run(script, ranks=None, checkpoint=saved).status == 0
     assert run(script, ranks=None, checkpoint=saved, checkpoint_every=2, env=STOPS).status == 75
-    assert has_finished_before(config)
     assert not tg.load_checkpoint(saved).is_final
 
     rows = CliRunner().invoke(main, ["checkpoint", "list", saved]).output.splitlines()

@@ -7,6 +7,7 @@ import logging
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -14,21 +15,28 @@ from typing import Any, NamedTuple
 
 from taskgraph.backends.checkpoint_place import locate
 from taskgraph.backends.mpi_finalize import is_job_running
+from taskgraph.backends.preload import LIBRARY
 from taskgraph.config import Config, from_environment
+from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.origin import own_work
-from taskgraph.loop.steps.outputs import way_back
+from taskgraph.loop.steps.outputs import locks, reasons, unseen, way_back
 from taskgraph.loop.steps.outputs.held_files import HeldFiles, Positions
-from taskgraph.loop.steps.outputs.journal import HOME, FileJournal
+from taskgraph.loop.steps.outputs.journal import HOME, Destination, FileJournal, born_of
+from taskgraph.loop.steps.outputs.leader import JournalLeader
+from taskgraph.loop.steps.outputs.logs import ChangeLogs
 from taskgraph.loop.steps.outputs.ownership import Ownership
 from taskgraph.loop.steps.outputs.places import JournalPlaces
-from taskgraph.loop.steps.outputs.recorder import PAUSED, FileRecorder, scope
-from taskgraph.loop.steps.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, is_within
+from taskgraph.loop.steps.outputs.recorder import PAUSED, FileRecorder
+from taskgraph.loop.steps.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, Progress, is_within
 from taskgraph.loop.steps.outputs.relocation import Relocation
-from taskgraph.loop.steps.outputs.trimming import Trimmer
-from taskgraph.loop.steps.outputs.way_back import UndoOutcome, listed
+from taskgraph.loop.steps.outputs.report import FileReport, listed, shown
+from taskgraph.loop.steps.outputs.scope import scope
+from taskgraph.loop.steps.outputs.syncing import Syncer
+from taskgraph.loop.steps.outputs.way_back import UndoOutcome
 from taskgraph.loop.steps.outputs.written_files import Contents, WrittenFiles
+from taskgraph.runtime.host.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]
 """Waits for all ranks at a place, and returns the largest of their numbers."""
@@ -49,6 +57,10 @@ class OutputMark(NamedTuple):
         Where the open files of the rank are.
     names
         Some files that the journal has followed, to name them if it is lost. Only the rank that trims it has any.
+    launch, stamp
+        Which launch has taken this boundary, and when.
+    shared
+        The files that this rank writes, and that neither the journal nor the snapshot can take back.
     """
 
     root: str = ""
@@ -56,6 +68,9 @@ class OutputMark(NamedTuple):
     segment: int = 0
     positions: Positions = Positions()
     names: tuple[str, ...] = ()
+    launch: int = 0
+    stamp: int = 0
+    shared: tuple[str, ...] = ()
 
 
 class OutputFiles:
@@ -67,6 +82,8 @@ class OutputFiles:
         The files that snapshots contain.
     mark
         That of the last boundary.
+    report
+        The files that may differ from those of an undisturbed run.
     """
 
     def __init__(self) -> None:
@@ -79,9 +96,14 @@ class OutputFiles:
         self._config: Config | None = None
         self._named: list[str] = []
         self._ours: set[str] = set()
+        self._not_ours: set[str] = set()
         self._launch = 0
+        self._new_journal = ""
+        self._is_first_rank = True
         self._is_elected = self._has_asked = self._has_checkpoints_here = False
-        self._trimmer: Trimmer | None = None
+        self._leader: JournalLeader | None = None
+        self._syncer: Syncer | None = None
+        self.report = FileReport()
         self._spent_ns = 0
 
     # ---- before the loop ----
@@ -98,7 +120,14 @@ class OutputFiles:
             return
         with suppress(UsageError):  # the job says so, if there is one
             self._follow(outputs, [])
-            self._recorder.record_start(self._places.start if self._places.directory.exists() else None)
+            self._recorder.follow_children()
+            if not self._places.directory.exists():
+                self._recorder.record_start(None)
+                return
+            self._places.begin_start()
+            self._recorder.settings.born_ns = self._places.oldest_birth()
+            self._recorder.settings.is_relaunch = self._places.is_relaunch()
+            self._recorder.record_start(self._places.start)
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Take in an audit event."""
@@ -114,8 +143,10 @@ class OutputFiles:
         if self._recorder is not None and config.outputs and will_resume:
             with self._unrecorded():
                 self._configure(config)
-                for directory in self._places.journals():
-                    way_back.go_back_early(FileJournal(directory), self._places, self._is_named)
+                attempt = SupervisedAttempt.of(config.supervised)
+                has_ended = attempt is not None and attempt.number > 0
+                for journal in map(FileJournal, self._places.journals()):
+                    way_back.go_back_early(journal, self._places, self._is_named, has_ended=has_ended)
 
     def configure(self, config: Config) -> None:
         """Take the options of the job that is about to start."""
@@ -138,7 +169,7 @@ class OutputFiles:
     def _follow(self, outputs: object, own: list[str]) -> None:
         self._named = [os.path.realpath(one) for one in outputs] if isinstance(outputs, tuple) else []
         if self._recorder is not None:
-            self._recorder.follow(scope(self._root, self._named, own), in_children=bool(self._named))
+            self._recorder.follow(scope(self._root, self._named, own))
 
     def _follows(self, path: str) -> bool:
         return self._recorder is not None and self._recorder.follows(path)
@@ -147,7 +178,8 @@ class OutputFiles:
         return any(is_within(os.path.join(self._root, path), one) for one in self._named)
 
     def _is_ours(self, path: str) -> bool:
-        return path in self._ours or path in self.written.emptied or self._is_named(path)
+        is_made = path in self.written.emptied or (path in self.written.made and not self._follows(path))
+        return is_made or path in self._ours or self._is_named(path)
 
     def begin_loop(self) -> None:
         """Find the files that are open at the start of an outermost loop."""
@@ -156,16 +188,30 @@ class OutputFiles:
         self.written.begin_loop(logs)
         self._ours.update(logs)
 
-    def start(self, meet: Meet, *, resumes: bool) -> None:
+    def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
         """Begin a journal, unless the job resumes. All ranks call this."""
+        self._is_first_rank = is_first_rank
         records = self._take_over()
-        own = secrets.randbits(48) | bool(self._why_not) << 48
+        why_not = self._why_not or self._why_unseen
+        own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
-        if self._why_not and own == self._launch and self._can_resume:  # one rank speaks for all
-            log.warning("only small files that are open before the loop go back after a failure: %s", self._why_not)
+        if why_not and own == self._launch and self._can_resume:  # one rank speaks for all
+            log.warning("not all files go back after a failure: %s", why_not)
+        born = -meet("at the start of the journal", -(_start_of_process() // 1000)) * 1000  # a number has 53 bits
+        self._new_journal = self._places.new_name(self._launch, meet("at its name", self._places.command), born)
         if not resumes:
-            self._begin_anew(records)
+            self._begin_anew(records, meet)
             self._name_gaps()
+
+    @property
+    def _why_unseen(self) -> str:
+        """Why the library is not in a rank that ``taskgraph run`` has started. Empty if it is."""
+        if self._recorder is None or self._recorder.is_preloaded or not (self._config and self._config.supervised):
+            return ""
+        return (
+            f"what compiled code writes is not seen, since {LIBRARY.name} is not in LD_PRELOAD. If the ranks run in a "
+            f"container, set LD_PRELOAD={LIBRARY} within it"
+        )
 
     def _take_over(self) -> list[Change]:
         """Return records that say which files the code before the loop has made its own."""
@@ -178,19 +224,42 @@ class OutputFiles:
         self._ours.update(os.path.join(self._root, path) for path in paths)
         return [Change("emptied", START, "", path) for path in sorted(paths)]
 
-    def _begin_anew(self, records: list[Change]) -> None:
-        self.mark = OutputMark(self._root, self._places.new_name(self._launch))
+    def _begin_anew(self, records: list[Change], meet: Meet) -> None:
+        self.mark = OutputMark(self._root, self._new_journal)
+        if self._recorder is not None and self._is_first_rank:
+            with self._unrecorded(), suppress(OSError):
+                self._keep_previous_run()
+        meet("before the journal begins", 0)
         if self._recorder is not None:
+            self._recorder.stop()
             with self._unrecorded(), suppress(OSError):
                 self._places.clear(but=self.mark.journal)
                 if records:
-                    self._journal.append(0, records)
+                    self._journal.logs.append(0, records)
             self._record_loop()
+
+    def _keep_previous_run(self) -> None:
+        """Keep what the code before the loop has destroyed of a finished run of this job."""
+        assert self._config is not None
+        journal = self._journal
+        # A journal whose name does not say when it was born does not say whether it is finished either.
+        if any((one / "finished").exists() or not born_of(one.name) for one in self._places.journals()):
+            journal.previous.begin()
+            say(f"what this run overwrites of the finished one is kept in {shown(journal.previous.directory)}")
+        for logs in map(ChangeLogs, self._places.starts()):
+            journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
 
     def _record_loop(self) -> None:
         assert self._recorder is not None
         assert self._config is not None
-        self._recorder.record_loop(self._journal.directory, self.mark.segment, self._config.outputs_limit_mb << 20)
+        recorder, journal = self._recorder, self._journal
+        recorder.settings.born_ns = born_of(self.mark.journal)
+        recorder.settings.previous = os.fsencode(journal.previous.directory)
+        recorder.record_loop(journal.directory, self.mark.segment, self._config.outputs_limit_mb << 20)
+        self._syncer = Syncer(recorder.settings.rank_process, self._unrecorded)
+        for one in (*self._held.mapped, *(one.path for one in self._held.descriptors)):
+            if one in self._not_ours:
+                recorder.disown(one)
         self._hold()
 
     def _name_gaps(self) -> None:
@@ -268,23 +337,42 @@ class OutputFiles:
         if self._config is None or not self._config.outputs:
             return {}
         with self._unrecorded():
-            return self.written.take(lambda path: self._is_ours(path) or not self._follows(path), self._follows)
+            return self.written.take(self._is_ours, self._follows)
 
-    def advance(self, boundary: int) -> OutputMark:
-        """Begin the next segment, once all ranks have flushed and wait. Return the mark for the snapshot."""
-        previous = self.mark.segment
-        self.mark = self.mark._replace(segment=max(boundary, previous + 1), positions=self._held.positions())
-        if (recorder := self._recorder) is None:
+    def clock(self) -> int:
+        """Return the time by which this rank orders its records, in microseconds."""
+        return (time.time_ns() + (self._recorder.settings.clock_ns if self._recorder else 0)) // 1000
+
+    def advance(self, boundary: int, latest: int = 0) -> OutputMark:
+        """Begin the next segment, once all ranks have flushed and wait. Return the mark for the snapshot.
+
+        Parameters
+        ----------
+        latest
+            The largest `clock` of all ranks when they began to wait. A clock that is still behind it is set forward.
+        """
+        previous, recorder = self.mark.segment, self._recorder
+        if recorder is not None:
+            recorder.settings.clock_ns += max(latest - self.clock(), 0) * 1000
+        self.mark = self.mark._replace(
+            segment=max(boundary, previous + 1),
+            positions=self._held.positions(),
+            launch=self._launch,
+            stamp=self.clock() * 1000,
+            shared=self._shared(),
+        )
+        locks.close_unlocked()
+        if recorder is None:
             return self.mark
         with recorder.phase(LOOP):
             recorder.settle(but={one.path for one in self._held.descriptors})
-        with self._unrecorded(), suppress(OSError, DamagedJournal):
+        with self._unrecorded(), suppress(OSError):
             self._elect()
-            if self._trimmer is not None:
-                names = dict.fromkeys([*self._journal.begin(self.mark.segment, previous), *self.mark.names])
-                self.mark = self.mark._replace(names=tuple(names)[:_NAMES])
-                self._trimmer.note(self.mark.segment)
-        recorder.settings.segment = self.mark.segment
+            if self._leader is not None:
+                begun = self._journal.begin(self.mark.segment, previous, recorder.settings.rank_process)
+                self.mark = self.mark._replace(names=tuple(dict.fromkeys([*begun, *self.mark.names]))[:_NAMES])
+                self._leader.trimmer.note(self.mark.segment)
+        recorder.begin_segment(self.mark.segment)
         with recorder.phase(LOOP):
             self._hold()
         if recorder.settings.failures:
@@ -292,13 +380,35 @@ class OutputFiles:
             note_gap(Gap(HOME, "a directory that cannot be written, so output files do not go back", remedy))
         return self.mark
 
+    def _shared(self) -> tuple[str, ...]:
+        if self._config is None or not self._config.outputs or self._recorder is None:
+            return ()
+        return tuple(path for path in self.written.changed() if not (self._follows(path) or self._is_ours(path)))
+
+    def note_progress(self, reached: Progress, until: Progress) -> None:
+        """Note how far all ranks have come, and how far they go before they meet again."""
+        if self._recorder is None:
+            return
+        self._recorder.settings.loop, self._recorder.settings.step = until
+        if self._leader is not None and self._leader.due is not None and self._leader.due <= reached:
+            with self._unrecorded():
+                self._leader.put_back(self.mark.segment)
+
+    def sync(self) -> None:
+        """Sync what this rank has changed to the disk. The thread that writes a checkpoint calls this first."""
+        if self._syncer is None:
+            return
+        if failed := self._syncer.sync(self._journal.logs, Path(self._root), self.mark.segment):
+            outputs = [str(path) for path in failed if HOME not in path.parts and not path.is_dir()]
+            with self._unrecorded():
+                self.report.name(dict.fromkeys(outputs or [HOME], reasons.UNSYNCED), self._journal)
+
     def _elect(self) -> None:
-        if not self._is_elected and self._journal.directory.exists():
+        if self._recorder is not None and not self._is_elected and self._journal.directory.exists():
             assert self._config is not None
-            assert self._recorder is not None
             self._is_elected = True
             if self._journal.elect(self._launch):
-                self._trimmer = Trimmer(self._journal, self._config, self._recorder)
+                self._leader = JournalLeader(self._journal, self._config, self._recorder, self.report)
                 way_back.mark_as_running(self._journal)
 
     def _hold(self) -> None:
@@ -307,12 +417,15 @@ class OutputFiles:
         recorder = self._recorder
         for one in self._held.descriptors:
             if recorder.is_preloaded:
-                unseen = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
+                blind_from = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
             else:
-                unseen = 0 if one.flags & os.O_RDWR and self._is_ours(one.path) else None
-            recorder.hold(one.path, one.fd, unseen)
+                blind_from = 0 if one.flags & os.O_RDWR and self._is_ours(one.path) else None
+            recorder.hold(one.path, one.fd, blind_from)
         for path in self._held.mapped:
             recorder.hold(path, -1, 0)
+        for file in self._held.of_libraries:
+            if self._follows(file.path):
+                recorder.note("drained", file.path)
 
     def spent_s(self) -> float:
         """Return the time that copies for the journal have taken since the last call."""
@@ -346,7 +459,7 @@ class OutputFiles:
         if not self._config.outputs:
             return
         mark = OutputMark(self._root) if saved is None else saved
-        self.mark = mark._replace(root=self._root, journal=mark.journal or self._places.new_name(self._launch))
+        self.mark = mark._replace(root=self._root, journal=mark.journal or self._new_journal)
         names = {} if is_edited else self._held.earlier_names(mark.positions)
         names = {now: then for now, then in names.items() if then in contents or os.path.exists(then)}
         for path in names.keys() & self._held.pinned:
@@ -355,15 +468,17 @@ class OutputFiles:
         self._held.close(mark.positions)
         with self._unrecorded():
             if self._recorder is not None:
-                self._recorder.stop()
                 self._journal.pin(self._held.pinned)
+            if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
+                self._elect()
             meet("before the files go back", 0)
-            self._undo(mark)
+            if self._recorder is not None:
+                self._recorder.stop()
+            outcome = self._undo(mark, is_edited=is_edited)
             meet("while the files go back", 0)
-            outcome = way_back.published(self._journal, self._launch)
-            restored = self._restore_contents(contents, mark, outcome, has_all=saved is None and not is_edited)
+            outcome = outcome or way_back.published(self._journal, self._launch)
+            stay = self._restore_contents(contents, mark, outcome, has_all=saved is None and not is_edited)
             meet("after the files have gone back", 0)
-            stay = {*outcome.stay, *(set(outcome.lost) - restored)}
             offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
             self._drop(names)
@@ -372,43 +487,62 @@ class OutputFiles:
                     "a step had left %s open: if a later one opens it anew, that may empty it. Open it before the loop",
                     listed(unopened),
                 )
-            self._ours = {*self._ours, *contents, *outcome.ours} - {*(set(outcome.stay) - set(outcome.ours))}
+            self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
+            self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
         self._go_on(mark, names, outcome)
 
-    def _undo(self, mark: OutputMark) -> None:
-        problem = "is missing" if mark.names and not self._journal.directory.exists() else ""
-        if self._recorder is not None:
-            self._elect()
-        if self._trimmer is not None:
-            is_moved = mark.root != self._root
-            outcome, problem = way_back.go_back(
-                self._journal, mark.segment, self._places, self._is_named, is_moved=is_moved
-            )
-            way_back.publish(self._journal, self._launch, outcome)
-            if problem:  # it was moved away, and another rank may look after the next one
-                self._trimmer, self._is_elected = None, False
-        if problem:
-            log.warning(
-                "only small files that were open before the loop go back, and others stay as they are%s: the journal "
-                "in %s %s",
-                f", such as {listed(mark.names)}" if mark.names else "",
-                HOME,
-                problem,
-            )
+    def _undo(self, mark: OutputMark, *, is_edited: bool) -> UndoOutcome | None:
+        """Take the files of the journal back, if this rank is the one to do that."""
+        self._elect()
+        if self._leader is None:
+            return None
+        to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names)
+        outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch)
+        way_back.publish(self._journal, self._launch, outcome)
+        if outcome.is_complete:
+            self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)
+        else:  # it was moved away, and another rank may look after the next one
+            self._leader, self._is_elected = None, False
+        return outcome
 
     def _restore_contents(
         self, contents: Contents, mark: OutputMark, outcome: UndoOutcome, *, has_all: bool
     ) -> set[str]:
-        """Restore from the snapshot what the journal has not taken back."""
-        restored, held = set(), set(mark.positions.paths)
+        """Restore from the snapshot what the journal has not taken back. Name the files that stay, and return them."""
+        left, held = dict(outcome.left), set(mark.positions.paths)
+        own = dict.fromkeys(mark.shared, reasons.TEMPORARY)
+        if not outcome.is_complete:
+            own |= {os.path.join(self._root, path): reasons.NO_JOURNAL for path in mark.names}
         for path, (content, is_changed) in contents.items():
-            is_done = outcome.is_complete and self._follows(path) and path not in outcome.lost
+            is_lost = left.get(path) in reasons.WITHOUT_WAY_BACK
+            is_decided = outcome.is_complete and self._follows(path) and not is_lost
             is_of_original = mark.root != self._root and not is_within(path, self._root) and path not in self.written
             is_wanted = path in held or ((is_changed or has_all) and os.path.isfile(path))
-            if is_wanted and not (is_done or is_of_original):
-                self.written.restore(path, content, self._journal.attic)
-                restored.add(path)
-        return restored
+            if is_wanted and not (is_decided or is_of_original):
+                why = self.written.restore(path, content, self._journal.stash)
+                if not is_lost:
+                    own[path] = why
+                elif not why:
+                    del left[path]
+        own |= dict.fromkeys(self._held.make_missing(mark.positions), reasons.MISSING)
+        if self._recorder is not None and not self._recorder.is_preloaded:  # nobody has seen compiled code make them
+            left |= {
+                path: reasons.UNSEEN for path in held if left.get(path) == reasons.FOREIGN and path not in self.written
+            }
+        own = self._unseen(mark, outcome, but={*left, *own}) | own
+        self.report.name((left if self._leader is not None else {}) | own, self._journal if self._recorder else None)
+        return {*left, *(path for path, why in own.items() if why)}
+
+    def _unseen(self, mark: OutputMark, outcome: UndoOutcome, but: set[str]) -> dict[str, str]:
+        """Return the files whose changes the journal may have missed, with the reason."""
+        is_preloaded = self._recorder is not None and self._recorder.is_preloaded
+        if is_preloaded and outcome.is_complete:
+            return {}
+        found = unseen.cut_short(mark.positions.streams)
+        if self._why_unseen and self._is_first_rank and mark.stamp:
+            changed = unseen.changed_since(self._root, mark.stamp, self._follows)
+            found += [path for path in changed if path not in outcome.ours and path not in self.written]
+        return dict.fromkeys(set(found) - but, reasons.NO_JOURNAL if is_preloaded else reasons.UNSEEN)
 
     def _drop(self, names: Mapping[str, str]) -> None:
         """Remove the files that this run has made under new names, and the directories that it has made for them."""
@@ -424,7 +558,7 @@ class OutputFiles:
                 own = (one.removeprefix(f"{self._root}/") for one in sorted(self._ours) if self._follows(one))
                 with self._unrecorded(), suppress(OSError):
                     if records := [Change("emptied", START, "", path) for path in own]:
-                        self._journal.append(mark.segment, records)
+                        self._journal.logs.append(mark.segment, records)
             with self._unrecorded():
                 shutil.rmtree(self._places.start, ignore_errors=True)
                 self._held.find(has_maps=True)
@@ -440,6 +574,9 @@ class OutputFiles:
         if self._recorder is not None:
             self.written.flush()
             self._recorder.settle_all()
+        if self._leader is not None:
+            with self._unrecorded():
+                self.report.collect(self._journal)
 
     def leave_at_exit(self) -> None:
         """Do the same where no library sees the program close them."""
@@ -448,24 +585,24 @@ class OutputFiles:
                 self._held.find(has_maps=False)
             self._recorder.settle(but={one.path for one in self._held.descriptors})
 
-    def prove(self) -> None:
-        """List the outputs for ``taskgraph chaos``, when the program has ended on all ranks."""
-        if self._trimmer is not None and self._config is not None and self._config.proof is not None:
-            self._trimmer.join()
-            with self._unrecorded(), suppress(OSError, DamagedJournal):
-                outputs = self._journal.outputs(self._is_named)
-                Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
+    def conclude(self) -> None:
+        """Follow up on the last undo when the program has ended on all ranks, and list the outputs for a proof."""
+        if self._leader is None or self._config is None:
+            return
+        with self._unrecorded():
+            self._leader.conclude(self.mark.segment)
+            if self._config.proof is not None:
+                with suppress(OSError, DamagedJournal):
+                    outputs = self._journal.outputs(self._is_named)
+                    Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
 
     def finish(self) -> None:
         """Remove what is no longer needed, since the job has finished. One with checkpoints may get more steps."""
         if self._recorder is None or self._config is None:
             return
         with self._unrecorded():
-            if self._trimmer is not None:
-                self._trimmer.join()
-                self._journal.attic.clear_out()
-                if self._config.proof is not None:  # nobody wants those of each run of `taskgraph chaos`
-                    shutil.rmtree(self._journal.attic.directory, ignore_errors=True)
+            if self._leader is not None:
+                self._leader.finish()
             if self._config.checkpoint is None:
                 self._recorder.stop()
                 self._places.clear()
@@ -477,3 +614,9 @@ def _working_directory() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return "/"
+
+
+def _start_of_process() -> int:
+    """Return when this process began, in nanoseconds since 1970."""
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")

@@ -156,6 +156,14 @@ class HeldFiles:
         self._runtimes.seek(offsets)
         return offsets
 
+    def make_missing(self, saved: Positions) -> list[str]:
+        """Make the files anew that had a stream at a boundary, have one now, and are gone. Return their paths."""
+        missing = {one.path for one in self._streams() if not os.path.lexists(one.path)} & set(saved.paths)
+        for path in missing:
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666))
+        return sorted(missing)
+
     def not_open_again(self, saved: Positions, names: Mapping[str, str]) -> set[str]:
         """Return the files that had a stream at a boundary, and have none in this run."""
         now = {names.get(one.path, one.path) for one in self.descriptors}

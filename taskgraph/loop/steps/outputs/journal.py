@@ -1,48 +1,79 @@
 """The directory in which the changes to the files of one job are recorded. One of its ranks looks after it.
 
-``N.log`` has the records of segment N, which begins at boundary N, and ``N-M.log`` those of several. The other files
-whose names begin with N are copies. ``owners`` stands for the segments that were trimmed, and ``plan`` for those that
-are being undone. The code before the loop does not know its job yet, and writes to a directory ``start-*`` beside it.
+`logs.py` describes its logs and copies. ``plan`` stands for the segments that are being undone. The code before the
+loop does not know its job yet, and writes to a directory ``start-*`` beside it.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import os
-import re
 import secrets
 import shutil
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph import trace
-from taskgraph.loop.steps.outputs.ownership import Ownership, Standing
-from taskgraph.loop.steps.outputs.plan import LOST, Surroundings, UndoPlan, merged, plan_undo
-from taskgraph.loop.steps.outputs.records import LOOP, WITH_COPY, Change, DamagedJournal, decode, encode
-from taskgraph.loop.steps.outputs.undo import Attic, Undoer
+from taskgraph.loop.steps.outputs import reasons
+from taskgraph.loop.steps.outputs.claims import claims
+from taskgraph.loop.steps.outputs.compaction import merged
+from taskgraph.loop.steps.outputs.lineage import Lineage
+from taskgraph.loop.steps.outputs.logs import ChangeLogs, LogSpan
+from taskgraph.loop.steps.outputs.ownership import Ownership
+from taskgraph.loop.steps.outputs.plan import Surroundings, UndoPlan, plan_undo
+from taskgraph.loop.steps.outputs.previous_run import PreviousRun
+from taskgraph.loop.steps.outputs.put_back import TakenFiles
+from taskgraph.loop.steps.outputs.records import FACTS, LOOP, START, WITH_COPY, Change, DamagedJournal, decode, encode
+from taskgraph.loop.steps.outputs.stash import Stash
+from taskgraph.loop.steps.outputs.undo import StepRefused, Undoer
 
 HOME = ".taskgraph-outputs"
 """The directory of all journals, within the working directory."""
-
-_LOG = re.compile(r"(\d+)(?:-(\d+))?\.log")
-_COPY = re.compile(r"(\d+)\.[0-9a-z.]+(?<!\.log)")
+NO_ROOM = errno.ENOSPC, errno.EDQUOT
 
 
-class _Span(NamedTuple):
-    first: int
-    last: int
-    name: str
+class Destination(NamedTuple):
+    """The boundary that files go back to.
+
+    Attributes
+    ----------
+    segment, launch, stamp
+        The segment that begins there, and which launch has begun it when. 0: the snapshot does not say.
+    is_moved
+        Whether the working directory was another one then.
+    names
+        Some of the files that the job had written by then, in case the journal cannot tell any more.
+    """
+
+    segment: int
+    launch: int = 0
+    stamp: int = 0
+    is_moved: bool = False
+    names: tuple[str, ...] = ()
+
+
+def born_of(name: str) -> int:
+    """Return when a job began, given the name of its journal, or 0 if that does not tell."""
+    _, *more = name.rpartition(".")[2].split("-")
+    return int(more[-1], 16) if more else 0
 
 
 class FileJournal:
-    """The journal of a job, at ``root/HOME/script/name``."""
+    """The journal of a job, at ``root/HOME/script/JOB.LAUNCH-COMMAND-BORN``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.root = directory, directory.parents[2]
-        self.attic = Attic(self.root / HOME / "undone" / directory.name, self.root)
+        job, _, token = directory.name.rpartition(".")
+        self.logs = ChangeLogs(directory)
+        self.stash = Stash(self.root / HOME / "undone" / f"{job}.{token.partition('-')[0]}", self.root)
+        self.previous = PreviousRun(self.root / HOME / "previous" / job, self.root)
+        self.taken = TakenFiles(self.logs, self.root)
+        self.lineage = Lineage(self.logs)
 
     def elect(self, launch: int) -> bool:
         """Return True in one of the processes of a launch that see this directory. A local disk has one of its own."""
@@ -50,28 +81,27 @@ class FileJournal:
             (self.directory / f"leader.{launch:x}").mkdir()
         except OSError:
             return False
-        for earlier in self.directory.glob("leader.*"):
+        for earlier in (*self.directory.glob("leader.*"), *self.directory.glob("early.*")):
             if earlier.name != f"leader.{launch:x}":
                 shutil.rmtree(earlier, ignore_errors=True)
-        if not (self.directory / "born").exists():
-            self._note_birth()
+        with suppress(OSError):
+            (self.directory / "finished").unlink(missing_ok=True)
+            if not (self.directory / "born").exists():
+                self._note_birth()
         return True
 
-    def append(self, segment: int, records: Iterable[Change]) -> None:
-        """Add records to the log of a segment."""
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
-        with (self.directory / f"{segment}.log").open("ab", buffering=0) as log:
-            log.write(encode(records))
+    def begin(self, segment: int, previous: int, process: int) -> list[str]:
+        """Begin the log of a segment. Return some of the paths that a process has changed in the previous one."""
+        names = f"{previous}.log", f"{previous}.{process:x}.{process:x}.log"
+        heads = []
+        for name in names:
+            with suppress(FileNotFoundError), (self.directory / name).open("rb") as log:
+                heads.append(log.read(1 << 12))
+        self.logs.append(segment, [Change("boundary", LOOP, "", "", offset=previous)] if heads else [])
+        records = (record for head in heads for record in decode(head, is_strict=False))
+        return [one.path for one in records if one.path and one.kind != "cached"]
 
-    def begin(self, segment: int, previous: int) -> list[str]:
-        """Begin the log of a segment. Return some of the paths that the previous one has changed."""
-        head = b""
-        with suppress(FileNotFoundError), (self.directory / f"{previous}.log").open("rb") as log:
-            head = log.read(1 << 12)
-        self.append(segment, [Change("boundary", LOOP, "", "", offset=previous)] if head else [])
-        return [one.path for one in decode(head) if one.path]
-
-    def pin(self, paths: Iterable[str]) -> None:
+    def pin(self, paths: Collection[str]) -> None:
         """Say that some files have to keep their inodes during the next undo."""
         for path in paths:
             with suppress(OSError):
@@ -79,128 +109,200 @@ class FileJournal:
 
     def newest(self) -> int | None:
         """Return the newest boundary. No snapshot is newer."""
-        return max((one.first for one in self._spans()), default=None)
+        return max((one.first for one in self.logs.spans()), default=None)
 
     def outputs(self, is_named: Callable[[str], bool]) -> dict[str, bool]:
         """Return the paths of the outputs, and whether a call of `on_commit` has written each."""
-        ownership = self._ownership(self._spans())
+        ownership = self.logs.ownership(self.logs.spans())
         return {str(self.root / path): ownership.of(path).is_committed for path in ownership.outputs(is_named)}
 
     # ---- trimming ----
 
     def trim(self, needed: Collection[int], recent: int, limit: int) -> None:
         """Keep the way back to some boundaries and to all from `recent` on, and at most `limit` bytes of copies."""
-        spans = [one for one in self._spans() if one.last < recent]
+        if (awaited := self.taken.first_segment()) is not None:
+            needed = {*needed, awaited}
+        spans = [one for one in self.logs.spans() if one.last < recent]
+        self.keep_previous(spans, limit)
         oldest = min([*needed, recent])
-        if expired := [one for one in spans if one.last < oldest]:
-            ownership = self._ownership(expired)
-            known = {path: one for path, one in ownership.files.items() if one.is_ours or one.is_shared or one.writers}
-            self._replace("owners", json.dumps([expired[-1].last + 1, known, ownership.first]).encode())
-            self._remove(expired[0].first, expired[-1].last, ())
-        for _, group in groupby(spans[len(expired) :], lambda one: sum(at <= one.first for at in needed)):
-            if len(some := list(group)) > 1:
-                records, name = merged(self._read(some)), f"{some[0].first}-{some[-1].last}.log"
-                self._replace(name, encode(records))
-                self._remove(some[0].first, some[-1].last, {name, *(one.other for one in records)})
-        with os.scandir(self.directory) as entries:
-            copies = sorted(((int(m[1]), one) for one in entries if (m := _COPY.fullmatch(one.name))), key=_number)
-        for _, copy in reversed(copies):
-            if (limit := limit - copy.stat(follow_symlinks=False).st_size) < 0:
-                os.unlink(copy)
+        expired = [one for one in spans if one.last < oldest]
+        ownership = self.logs.ownership(expired)
+        if expired:
+            self.logs.replace("owners", json.dumps([expired[-1].last + 1, ownership.files, ownership.first]).encode())
+            self.logs.remove(expired[0].first, expired[-1].last)
+        groups = groupby(spans[len(expired) :], lambda one: sum(at <= one.first for at in needed))
+        self._merge([list(group) for _, group in groups], ownership)
+        self._drop_copies(limit)
 
-    def _remove(self, first: int, last: float, but: Collection[str]) -> None:
-        for name in os.listdir(self.directory):
-            found = _LOG.fullmatch(name) or _COPY.fullmatch(name)
-            if found and first <= int(found[1]) <= last and name not in but:
-                os.unlink(self.directory / name)
+    def _merge(self, groups: list[list[LogSpan]], ownership: Ownership) -> None:
+        while groups and len(groups[-1]) == 1:
+            groups.pop()
+        for group in groups:
+            # The sizes and times that show another writer are among the records that a merge leaves out.
+            records = []
+            for record in self.logs.read(group):
+                if ownership.take(record).disturbance == reasons.DISTURBED and record.kind != "disturbed":
+                    records.append(record._replace(kind="disturbed", path=record.paths[-1], other=""))
+                records.append(record)
+            if len(group) > 1:
+                records, name = merged(records), f"{group[0].first}-{group[-1].last}.log"
+                self.logs.replace(name, encode(records))
+                self.logs.remove(group[0].first, group[-1].last, {name, *(one.other for one in records)})
+
+    def _drop_copies(self, limit: int) -> None:
+        """Keep the newest copies that fit into a limit. They take no more room than they leave to the program."""
+        sizes = []
+        for _, copy in reversed(self.logs.copies()):
+            with suppress(FileNotFoundError):  # a rank has needed its room
+                sizes.append((copy.path, copy.stat(follow_symlinks=False).st_size))
+        own, previous = sum(size for _, size in sizes), self.previous.size()
+        limit = min(limit, (own + previous + self._free_bytes()) // 2)
+        if own + previous > limit:
+            self.previous.drop()
+        for path, size in sizes:
+            if (limit := limit - size) < 0:
+                Path(path).unlink(missing_ok=True)
+
+    def _free_bytes(self) -> int:
+        disk = shutil.disk_usage(self.root)
+        return disk.free if disk.total else 1 << 62  # some file systems report nothing
+
+    def keep_previous(self, spans: Sequence[LogSpan], limit: int, logs: ChangeLogs | None = None) -> None:
+        """Keep what some segments have destroyed of a finished run. `logs` are those of the code before the loop."""
+        if self.previous.directory.exists():
+            records = (logs or self.logs).read(spans, is_strict=False, locates=True)
+            room = min(limit, self._free_bytes()) // 2  # the way back comes first
+            self.previous.keep(records, self.directory.parent, born_of(self.directory.name), room)
 
     # ---- undoing ----
 
     def go_back(
-        self,
-        segment: int,
-        starts: Sequence[Path],
-        is_named: Callable[[str], bool],
-        *,
-        is_moved: bool = False,
-        is_early: bool = False,
+        self, to: Destination, starts: Sequence[Path], is_named: Callable[[str], bool], launch: int | None
     ) -> UndoPlan:
         """Undo all since a boundary, and what some runs of the code before the loop have done to the outputs.
 
         Parameters
         ----------
-        is_early
-            That code still runs. Then this does nothing if it has touched one of the files.
+        launch
+            The one that resumes. None: that code still runs. Then this does nothing if it has touched one of the files,
+            or if any would stay.
 
         Raises
         ------
         DamagedJournal
-            Nothing was changed.
+            The plan of an interrupted undo cannot be read. Nothing was changed.
         """
-        pending = self._pending()
-        starts = [one for one in starts if one.exists()]
-        spans = self._spans()
-        later = [one for one in spans if one.first >= segment]
-        steps = self._read(later, within=self.directory)
-        start = [record for one in starts for record in _records_of(one / "0.log", within=one)]
-        self._check(segment, spans, steps)
-        facts = [one for one in self._read(later[:1]) if one.kind in ("ours", "shared") and later[0].first == segment]
-        before = self._ownership(spans[: len(spans) - len(later)], [*facts, *pending.facts])
+        pending, is_early = self._pending(), launch is None
+        spans = self.logs.spans()
+        later = [one for one in spans if one.last >= to.segment]
+        refusal, amiss = self._why_not(to, spans, is_early=is_early)
+        steps = self.logs.read(later, is_strict=False, locates=True)
+        start = [ChangeLogs(one).read_start() for one in starts]
+        first = self.logs.read([one for one in later if one.first == to.segment], is_strict=False)
+        facts = [*(one for one in first if one.kind in FACTS), *pending.facts]
+        before = self.logs.ownership(spans[: len(spans) - len(later)], facts, is_strict=False)
         half_undone = {path for one in (*pending.steps, *pending.facts) for path in one.paths}
-        now = Surroundings(self._status, is_named, self._is_kept, self._is_copy(), is_moved, half_undone)
-        plan = plan_undo(before, [*steps, *pending.facts], [] if is_early else start, now)
-        touched = {path for one in plan.steps for path in one.paths} | half_undone
-        if is_early and (plan.left or not touched.isdisjoint(path for one in start for path in one.paths)):
+        others = partial(claims, self.directory, to.stamp)
+        now = Surroundings(self._status, is_named, self._is_kept, self._is_copy(), to.is_moved, half_undone, others)
+        plan = plan_undo(before, [*steps, *pending.facts], [] if is_early else start, now, refusal)
+        plan.left |= {path: refusal for path in amiss if not plan.left.get(path)}
+        if is_early and not _is_safe_early(plan, half_undone, start):
             return UndoPlan()
         self._join(plan, pending)
-        consumed = [*(self.directory / one.name for one in later), *(one / "0.log" for one in starts if not is_early)]
-        self._carry_out(plan, [os.path.relpath(one, self.directory) for one in consumed])
-        self._replace(f"{segment}.log", encode(map(self._as_it_is, plan.facts)))
-        self._note_birth()
-        (self.directory / "plan").unlink()
-        self._remove(segment, float("inf"), {f"{segment}.log"})
+        changes = (one for one in (*steps, *pending.steps) if one.kind not in ("boundary", "mkdir", "rmdir", "cached"))
+        undone = {path for one in changes for path in one.paths if path}
+        self.lineage.note(to.segment, launch or 0, undone)
+        consumed = [self.directory / name for one in later for name in one.names]
+        consumed += [log for one in starts if not is_early for log in one.glob("*.log")]
+        self._carry_out(plan, to.segment, [os.path.relpath(one, self.directory) for one in consumed])
+        self._begin_again(min([to.segment, *(one.first for one in later)]), to.segment, plan)
         for one in () if is_early else starts:
             shutil.rmtree(one, ignore_errors=True)
         return plan
 
-    def undo_all(self, start: Path) -> list[str]:
+    def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
+        """Return why the steps since a boundary cannot be undone, if so, and the files that no later log names."""
+        if not is_early and (undone := self.lineage.undone_before(to.segment, to.launch)) is not None:
+            return reasons.REWOUND, undone
+        try:
+            trimmed, owners = self.logs.owners()
+            records = self.logs.read(spans)
+        except DamagedJournal:
+            return reasons.DAMAGED, [*to.names, *self._changed_since(0, self.logs.ownership(spans, is_strict=False))]
+        if to.segment < trimmed or any(one.first < to.segment <= one.last for one in spans):
+            return reasons.BEYOND, self._changed_since(to.stamp, owners)
+        links = [one.offset for one in records if one.kind == "boundary" and one.offset >= max(trimmed, to.segment)]
+        is_broken = not all(any(one.first <= link <= one.last for one in spans) for link in links)
+        has_hole = any(f"{one.first}.0.unrecorded" in one.names for one in spans if one.first >= to.segment)
+        if is_broken or has_hole or (self.directory / "incomplete").exists():
+            why = reasons.DAMAGED if is_broken else reasons.UNRECORDED
+            return why, self._changed_since(0, self.logs.ownership(spans))
+        return "", ()
+
+    def _changed_since(self, stamp: int, ownership: Ownership) -> list[str]:
+        changed = (path for path, one in ownership.files.items() if one.is_changed and not 0 < one.stamp < stamp)
+        return [path for path in changed if self._status(path) is not None]
+
+    def _begin_again(self, first: int, segment: int, plan: UndoPlan) -> None:
+        """Put the facts of a plan that is carried out in the place of the segments from `first` on."""
+        trimmed = 0
+        with suppress(DamagedJournal):
+            trimmed = self.logs.owners()[0]
+        if first < segment or trimmed > segment or plan.refusal == reasons.DAMAGED:
+            earlier = [one for one in self.logs.spans() if one.last < first]
+            ownership = self.logs.ownership(earlier, is_strict=False)
+            self.logs.replace("owners", json.dumps([segment, ownership.files, ownership.first]).encode())
+            first = 0
+        self.logs.replace(f"{segment}.log", encode(map(self._as_it_is, plan.facts)))
+        self._note_birth()
+        (self.directory / "plan").unlink()
+        (self.directory / "incomplete").unlink(missing_ok=True)
+        self.logs.remove(first, float("inf"), {f"{segment}.log"})
+
+    def undo_all(self, start: Path) -> dict[str, str]:
         """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
-        changes = _records_of(start / "0.log", within=start)
-        paths = {path for one in changes for path in one.paths}
-        plan = plan_undo(Ownership(), [], changes, Surroundings(self._status, bool, self._is_kept, half_undone=paths))
+        changes = ChangeLogs(start).read_start()
+        now = Surroundings(self._status, bool, self._is_kept, undoes_all=True)
+        plan = plan_undo(Ownership(), [], [changes], now)
         self.directory.mkdir(parents=True, exist_ok=True)
-        self._carry_out(plan, ())
-        return [path for path, why in plan.left.items() if why]
+        self._carry_out(plan, 0, ())
+        return {path: why for path, why in plan.left.items() if why}
 
     def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
         """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""
         aside = f"{self.directory.name}/end.{secrets.token_hex(4)}"
         places = {one.path: f"{aside}.{at}" for at, one in enumerate(plan.steps) if one.kind == "lift"}
         steps = [one._replace(other=places[one.path]) if one.kind in ("lift", "land") else one for one in plan.steps]
-        older = next((at for at, one in enumerate(steps) if one.phase == LOOP or one.kind == "land"), len(steps))
+        older = next((at for at, one in enumerate(steps) if one.phase != START or one.kind == "land"), len(steps))
         plan.steps = [*steps[:older], *pending.steps, *steps[older:]]
         plan.left = pending.left | {path: why for path, why in plan.left.items() if why or path not in pending.left}
 
-    def _carry_out(self, plan: UndoPlan, consumed: Sequence[str]) -> None:
+    def _carry_out(self, plan: UndoPlan, segment: int, consumed: Sequence[str]) -> None:
         """Store a plan in place of its logs, and add a dot to it for each step that is done."""
-        self._replace("plan", json.dumps([consumed, plan.steps, plan.facts, plan.left]).encode() + b"\n")
+        pins = list(self.directory.glob("pin.*"))
+        pinned, note_taken = {one.readlink() for one in pins}, partial(self.taken.note, segment)
+        undoer = Undoer(self.root, self.directory.parent, self.stash, pinned, note_taken)
+        for record in plan.unused:
+            undoer.keep_copy(record)
+        self.logs.replace("plan", json.dumps([consumed, plan.steps, plan.facts, plan.left]).encode() + b"\n")
         for name in consumed:
             (self.directory / name).unlink(missing_ok=True)
-        failed, pins = set[str](), list(self.directory.glob("pin.*"))
-        undoer = Undoer(self.root, self.directory.parent, self.attic, {one.readlink() for one in pins})
+        failed: set[str] = set()
         with (self.directory / "plan").open("ab", buffering=0) as progress:
             for step in plan.steps:
-                try:
-                    if failed.isdisjoint(step.paths):
-                        undoer.undo(step)
-                except OSError as error:
+                if failed.isdisjoint(step.paths) and (why := _why_failed(undoer, step)):
+                    failed.add(step.path)
+                    plan.left[step.path] = why
+                if not failed.isdisjoint(step.paths):
                     failed.update(step.paths)
-                    plan.left[step.path] = f"undoing has failed: {error.strerror}"
+                    if step.kind in WITH_COPY and step.other:
+                        undoer.keep_copy(step)
                 trace.reached("undone", step)
                 progress.write(b".")
         for one in pins:
             one.unlink()
-        plan.facts = [one._replace(size=-1) if plan.left.get(one.path) == LOST else one for one in plan.facts]
+        unknown = {path for path, why in plan.left.items() if why in reasons.WITHOUT_WAY_BACK}
+        plan.facts = [one._replace(size=-1) if one.path in unknown else one for one in plan.facts]
 
     def _pending(self) -> UndoPlan:
         """Return the rest of an undo that was killed."""
@@ -214,16 +316,6 @@ class FileJournal:
         for name in consumed:
             (self.directory / name).unlink(missing_ok=True)
         return UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
-
-    def _check(self, segment: int, spans: Sequence[_Span], steps: Sequence[Change]) -> None:
-        trimmed = self._owners()[0]
-        if (self.directory / "incomplete").exists():
-            raise DamagedJournal("it could not be written")
-        if segment < trimmed or any(one.first < segment <= one.last for one in spans):
-            raise DamagedJournal("it no longer reaches back so far")
-        for link in [one.offset for one in steps if one.kind == "boundary" and one.offset >= trimmed]:
-            if not any(one.first <= link <= one.last for one in spans):
-                raise DamagedJournal("a file of it is missing")
 
     def _as_it_is(self, fact: Change) -> Change:
         size, time = (fact.size >= 0 and self._status(fact.path)) or (0, 0)
@@ -248,58 +340,26 @@ class FileJournal:
         os.utime(born, ns=(time, time))
 
     def _is_copy(self) -> bool:
+        """Return True unless the times of the files are known to be the original ones."""
         born = self.directory / "born"
         return not born.exists() or born.read_text() != str(born.stat().st_mtime_ns)
 
-    # ---- reading ----
 
-    def _spans(self) -> list[_Span]:
-        """Return the logs in order, without those that a kill has left behind after they were merged or trimmed."""
-        matches = filter(None, map(_LOG.fullmatch, os.listdir(self.directory)))
-        spans, end = [], 0
-        for one in sorted((_Span(int(m[1]), int(m[2] or m[1]), m[0]) for m in matches), key=lambda s: (s[0], -s[1])):
-            if one.first >= end:
-                spans.append(one)
-                end = one.last + 1
-        return spans
-
-    def _read(self, spans: Iterable[_Span], within: Path | None = None) -> list[Change]:
-        return [record for one in spans for record in _records_of(self.directory / one.name, within)]
-
-    def _owners(self) -> tuple[int, Ownership]:
-        """Return the first segment that was not trimmed, and the standing of the files before it."""
-        try:
-            trimmed, files, first = json.loads((self.directory / "owners").read_bytes())
-            return trimmed, Ownership(((path, Standing._make(one)) for path, one in files.items()), first.items())
-        except FileNotFoundError:
-            return 0, Ownership()
-        except (ValueError, TypeError):
-            raise DamagedJournal("its list of files is damaged") from None
-
-    def _ownership(self, spans: Iterable[_Span], more: Iterable[Change] = ()) -> Ownership:
-        trimmed, ownership = self._owners()
-        for record in (*self._read(one for one in spans if one.first >= trimmed), *more):
-            ownership.take(record)
-        return ownership
-
-    def _replace(self, name: str, content: bytes) -> None:
-        (self.directory / "next").write_bytes(content)
-        (self.directory / "next").replace(self.directory / name)
+def _is_safe_early(plan: UndoPlan, half_undone: set[str], starts: Sequence[Sequence[Change]]) -> bool:
+    touched = {path for one in plan.steps for path in one.paths} | half_undone
+    if plan.refusal or any(why != reasons.CACHE for why in plan.left.values()):
+        return False
+    return touched.isdisjoint(path for start in starts for one in start for path in one.paths)
 
 
-def _number(pair: tuple[int, object]) -> int:
-    return pair[0]
-
-
-def _records_of(log: Path, within: Path | None) -> list[Change]:
-    """Read a log. With `within`, the names of the copies begin with that of this directory."""
+def _why_failed(undoer: Undoer, step: Change) -> str:
+    """Undo a step. Return why that has failed, or an empty text."""
     try:
-        records = decode(log.read_bytes())
-    except FileNotFoundError:
-        return []
-    if within is None:
-        return records
-    return [
-        one._replace(other=f"{within.name}/{one.other}") if one.kind in WITH_COPY and one.other else one
-        for one in records
-    ]
+        undoer.undo(step)
+    except StepRefused as refusal:
+        return str(refusal)
+    except OSError as error:
+        if error.errno in NO_ROOM and step.phase == START:  # the work of the job waits in the plan until there is room
+            raise
+        return f"undoing has failed: {error.strerror}"
+    return ""

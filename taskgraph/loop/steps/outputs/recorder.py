@@ -12,14 +12,14 @@ import os
 import secrets
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from taskgraph.backends.preload import LIBRARY
 from taskgraph.errors import UsageError
-from taskgraph.loop.steps.outputs.journal import HOME
+from taskgraph.loop.steps.outputs.logs import ChangeLogs
 from taskgraph.loop.steps.outputs.records import LOOP, START, Change, decode
 
 PAUSED = "p"
@@ -28,28 +28,43 @@ PAUSED = "p"
 _NOTES = "n"
 _PATH_MAX = 4096
 _AT_FDCWD = -100
-_SYSTEM = "/dev", "/proc", "/sys", "/run", "/etc", "/usr", "/var", "/tmp"
 _FOR_CHILDREN = "TG_JOURNAL"
 
 
 class _Settings(ctypes.Structure):
+    """What a rank tells its library and those of its children. ``Settings`` in ``journal.h`` has the same fields.
+
+    Attributes
+    ----------
+    token
+        Shows a child that it has found the right memory.
+    segment, phase, directory
+        Where the records go.
+    budget
+        The bytes that a process may keep in a segment.
+    spent_ns, failures, has_maps
+        The library tells the time that copies took, the records that it lost, and whether a file was mapped.
+    rank_process
+        The process of the rank, for the names of the logs.
+    clock_ns
+        What to add to the clock of this host.
+    born_ns
+        When the job began. A file that nobody has touched since is not the job's.
+    is_relaunch
+        Whether the code before the loop finds the work of an unfinished job.
+    loop, step
+        The `Progress` by which the current steps are over.
+    root, previous, scope
+        The working directory, the directory of a `PreviousRun`, and the rules of `scope.py`.
+    """
+
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("token", "segment", "budget", "spent_ns", "failures", "has_maps")),
-        ("phase", ctypes.c_int64),
-        ("root", ctypes.c_char * _PATH_MAX),
-        ("directory", ctypes.c_char * _PATH_MAX),
+        *((name, ctypes.c_int64) for name in ("phase", "rank_process", "clock_ns", "born_ns", "is_relaunch")),
+        *((name, ctypes.c_int64) for name in ("loop", "step")),
+        *((name, ctypes.c_char * _PATH_MAX) for name in ("root", "directory", "previous")),
         ("scope", ctypes.c_ubyte * (4 * _PATH_MAX)),
     )
-
-
-def scope(root: str, named: Sequence[str], own: Sequence[str], *, in_children: bool = False) -> bytes:
-    """Return the rules that say which paths are followed. The longest one that matches takes precedence."""
-    caches = map(os.environ.get, ("TMPDIR", "XDG_CACHE_HOME"))
-    never = [*_SYSTEM, sys.prefix, sys.base_prefix, *filter(None, caches), *own]
-    usual = "!" if in_children else "+"
-    rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), "-") | {root: usual}
-    rules |= dict.fromkeys(named, "!") | {os.path.join(root, HOME): "-"}
-    return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
 
 class FileRecorder:
@@ -71,21 +86,25 @@ class FileRecorder:
     def __init__(self, root: str) -> None:
         self.is_preloaded = hasattr(ctypes.CDLL(None), "tg_journal_attach")
         self._library = library = ctypes.CDLL(None if self.is_preloaded else str(LIBRARY))
-        library.tg_journal_process.restype, library.tg_journal_opening.restype = ctypes.c_int64, ctypes.c_char_p
+        library.tg_journal_process.restype = ctypes.c_int64
         self._memory, self._notes = library.tg_journal_make_memory(), -1
         os.ftruncate(self._memory, ctypes.sizeof(_Settings))
         self.settings = _Settings.from_buffer(mmap.mmap(self._memory, 0))
         self.settings.token, self.settings.root = secrets.randbits(62) + 1, os.fsencode(root)
         if not library.tg_journal_attach(_name_of(self._memory).encode(), ctypes.c_int64(self.settings.token)):
             raise OSError("/proc is not mounted")
+        self.settings.rank_process = library.tg_journal_process()
         self._open: Counter[bytes] = Counter()
 
-    def follow(self, rules: bytes, *, in_children: bool) -> None:
+    def follow(self, rules: bytes) -> None:
         """Follow the paths of a `scope`."""
         if len(rules) > len(self.settings.scope):
             raise UsageError("outputs= has too many paths: name their directories instead")
         ctypes.memmove(self.settings.scope, rules, len(rules))
-        if in_children:
+
+    def follow_children(self) -> None:
+        """Let the programs that this process starts record too."""
+        if self.is_preloaded:
             os.environ[_FOR_CHILDREN] = self.address
 
     @property
@@ -95,7 +114,7 @@ class FileRecorder:
 
     def follows(self, path: str) -> bool:
         """Return whether a real path may be an output."""
-        return bool(self._library.tg_journal_is_output(os.fsencode(path)))
+        return bool(self._library.tg_journal_is_followed(os.fsencode(path)))
 
     def record_start(self, directory: Path | None) -> None:
         """Record the code before the loop. Without a directory nothing is kept, and the records stay in memory."""
@@ -105,11 +124,13 @@ class FileRecorder:
         self.settings.phase = ord(_NOTES if directory is None else START)
 
     def records_of_start(self) -> list[Change]:
-        """Return what this process has recorded of the code before the loop."""
-        log = Path(_name_of(self._notes) if self._notes >= 0 else f"{os.fsdecode(self.settings.directory)}/0.log")
-        own = f"{self._library.tg_journal_process():x}"
-        records = decode(log.read_bytes()) if log.exists() else []
-        return [one for one in records if self._notes >= 0 or one.process == own]
+        """Return what this process and its children have recorded of the code before the loop."""
+        if self._notes >= 0:
+            return decode(Path(_name_of(self._notes)).read_bytes(), is_strict=False)
+        logs, own = ChangeLogs(Path(os.fsdecode(self.settings.directory))), f".{self.settings.rank_process:x}."
+        spans = logs.spans() if logs.directory.exists() else []
+        spans = [one._replace(names=tuple(name for name in one.names if own in name)) for one in spans]
+        return logs.read(spans, is_strict=False)
 
     def record_loop(self, directory: Path, segment: int, budget: int) -> None:
         """Record the steps, and keep at most `budget` bytes in each segment."""
@@ -122,6 +143,20 @@ class FileRecorder:
         """Record nothing more."""
         self.settings.phase = 0
         self._open.clear()
+        self._library.tg_journal_end_segment()
+
+    def begin_segment(self, segment: int) -> None:
+        """Record into the next segment."""
+        self.settings.segment = segment
+        self._library.tg_journal_end_segment()
+
+    def note(self, kind: str, path: str) -> None:
+        """Add a record that says no more than its kind."""
+        self._library.tg_journal_note(kind.encode(), os.fsencode(path))
+
+    def disown(self, path: str) -> None:
+        """Keep no bytes of a file that is not the job's."""
+        self._library.tg_journal_disown(os.fsencode(path))
 
     @contextmanager
     def phase(self, phase: str) -> Iterator[None]:
@@ -154,7 +189,7 @@ class FileRecorder:
         self._library.tg_journal_settle()
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Record the change that an audit event announces."""
+        """Record the change that an audit event announces. Raise OSError if the library refuses it."""
         if self.is_preloaded or not self.settings.phase or not isinstance(arguments[0], str | bytes | os.PathLike):
             return
         library, path = self._library, os.fsencode(arguments[0])
@@ -166,17 +201,24 @@ class FileRecorder:
             for suffix in (b"", b"-journal", b"-wal"):
                 self._opening(path + suffix, os.O_RDWR | os.O_CREAT)
         elif event in ("os.remove", "os.rmdir"):
-            library.tg_journal_removing(_at(arguments[1]), path)
+            _check(library.tg_journal_removing(_at(arguments[1]), path), path)
         elif event == "os.rename":
-            library.tg_journal_renaming(_at(arguments[2]), path, _at(arguments[3]), os.fsencode(arguments[1]))
+            target = os.fsencode(arguments[1])
+            _check(library.tg_journal_renaming(_at(arguments[2]), path, _at(arguments[3]), target), path)
         elif event in ("os.mkdir", "os.link", "os.symlink"):
             made = path if event == "os.mkdir" else os.fsencode(arguments[1])
             library.tg_journal_making(_at(arguments[-1]), made, event == "os.mkdir")
 
     def _opening(self, path: str | bytes, flags: int) -> None:
-        found = self._library.tg_journal_opening(os.fsencode(path), flags)
-        if found and self.settings.phase == ord(LOOP):
-            self._open[found] += 1
+        found = ctypes.create_string_buffer(_PATH_MAX)
+        _check(self._library.tg_journal_opening(os.fsencode(path), flags, found), path)
+        if found.value and self.settings.phase == ord(LOOP):
+            self._open[found.value] += 1
+
+
+def _check(error: int, path: str | bytes) -> None:
+    if error:
+        raise OSError(error, os.strerror(error), os.fsdecode(path))
 
 
 def _name_of(fd: int) -> str:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from taskgraph.loop.steps.outputs.locks import is_own, opened
+
 _GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later
 _UNITS = (*range(-1010, -9), *range(1000))
 """The numbers of Fortran's units that are looked for. Those of ``newunit=`` begin at -10; -1 has no file."""
@@ -36,11 +38,8 @@ class Descriptor(NamedTuple):
     def format(self) -> str | None:
         """Return the format of the file, if its libraries are known to keep a part of a file in their memory."""
         with suppress(OSError):
-            if self.flags & os.O_RDWR:  # to close another descriptor would release the locks of this one
-                head = os.pread(self.fd, 4, 0)
-            else:
-                with open(self.path, "rb") as file:
-                    head = file.read(4)
+            with opened(self.path) as file:
+                head = file.read(4)
             return next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
         return None
 
@@ -65,7 +64,7 @@ def descriptors(follows: Callable[[str], bool]) -> list[Descriptor]:
                 standard.add(path)
             elif path.startswith("/") and path not in standard and follows(path):
                 flags, status = fcntl.fcntl(fd, fcntl.F_GETFL), os.fstat(fd)
-                if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode):
+                if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode) and not is_own(fd):
                     found.append(Descriptor(fd, path, flags, status.st_ino))
     return found
 

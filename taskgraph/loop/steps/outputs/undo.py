@@ -4,64 +4,22 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Container
+import zlib
+from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from taskgraph.loop.steps.outputs import reasons
+from taskgraph.loop.steps.outputs.locks import opened
 from taskgraph.loop.steps.outputs.records import START, Change
+from taskgraph.loop.steps.outputs.stash import CHUNK, Stash, copy_bytes
 
-_OUTSIDE = "_outside"
-_CHUNK = 1 << 22
-
-
-class Attic:
-    """The bytes that undoing has taken away. ``out/log.txt@1200`` has those of ``out/log.txt`` from byte 1200 on."""
-
-    def __init__(self, directory: Path, root: Path) -> None:
-        self.directory, self._root = directory, root
-
-    def place(self, path: Path, offset: int = 0) -> Path:
-        """Return a free name for a part of a file."""
-        inner = path.relative_to(self._root) if path.is_relative_to(self._root) else _OUTSIDE / path.relative_to("/")
-        place = self.directory / inner.parent / f"{path.name[:200]}@{offset}"
-        place.parent.mkdir(parents=True, exist_ok=True)
-        while os.path.lexists(place):
-            place = place.with_name(f"{place.name}~")
-        return place
-
-    def keep(self, path: Path, offset: int, size: int) -> None:
-        """Copy a part of a file, as far as it exists."""
-        if min(size, path.stat().st_size - offset) > 0:
-            with path.open("rb") as file, self.place(path, offset).open("wb") as copy:
-                copy_bytes(file, offset, copy, 0, size)
-
-    def clear_out(self) -> None:
-        """Remove what the job has written again."""
-        for folder, _, names in os.walk(self.directory, topdown=False):
-            inner = Path(folder).relative_to(self.directory)
-            origin = Path("/", *inner.parts[1:]) if inner.parts[:1] == (_OUTSIDE,) else self._root / inner
-            for name in names:
-                original, _, offset = name.rstrip("~").rpartition("@")
-                with suppress(OSError, ValueError):
-                    if _has(origin / original, int(offset), Path(folder, name)):
-                        os.unlink(Path(folder, name))
-            with suppress(OSError):
-                os.rmdir(folder)
+_FINGERPRINT = 256
 
 
-def _has(path: Path, offset: int, part: Path) -> bool:
-    with path.open("rb") as file, part.open("rb") as other:
-        file.seek(offset)
-        return all(file.read(len(chunk)) == chunk for chunk in iter(lambda: other.read(_CHUNK), b""))
-
-
-def copy_bytes(source: BinaryIO, offset: int, target: BinaryIO, at: int, size: int) -> None:
-    """Copy at most `size` bytes."""
-    source.seek(offset)
-    target.seek(at)
-    while size > 0 and (chunk := source.read(min(size, _CHUNK))):
-        size -= target.write(chunk)
+class StepRefused(Exception):
+    """A file is not as a step expects it, and stays. The argument is the reason."""
 
 
 class Undoer(NamedTuple):
@@ -73,32 +31,37 @@ class Undoer(NamedTuple):
         The directories to which the paths of the program and the names of copies are relative.
     pinned
         Files that a process has mapped, or cannot close. They get the old content, and keep their inode.
+    on_complete
+        Is told of a complete file that is about to be taken away: the step, and its place in the stash.
     """
 
     root: Path
     journals: Path
-    attic: Attic
+    stash: Stash
     pinned: Container[Path] = ()
+    on_complete: Callable[[Change, Path], None] = lambda step, place: None
 
     def undo(self, step: Change) -> None:
-        """Undo one change. What the code before the loop has written again goes to no attic."""
+        """Undo one change. What the code before the loop has written again goes to no stash.
+
+        Raises
+        ------
+        StepRefused, OSError
+        """
         path, copy, is_precious = self.root / step.path, self.journals / step.other, step.phase != START
         match step.kind:
             case "open" | "size" | "rewrite" if step.offset >= 0 and _is_file(path):
-                if is_precious:
-                    self.attic.keep(path, step.size, path.stat().st_size)
-                if path.stat().st_size != step.size:
-                    os.truncate(path, step.size)
+                self._cut(path, step)
             case "bytes" if _is_file(path):
                 if is_precious:
-                    self.attic.keep(path, step.offset, step.size)
-                with copy.open("rb") as old, path.open("r+b") as file:
+                    self.stash.keep(path, step.offset, step.size)
+                with copy.open("rb") as old, opened(path, writes=True) as file:
                     copy_bytes(old, step.at, file, step.offset, step.size)
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
                 if not is_precious:
                     path.unlink()
                 elif step.kind == "made" or path.lstat().st_size:  # an empty file is a marker, such as of a failure
-                    shutil.move(path, self.attic.place(path))
+                    self._take_away(path, step)
             case "removed" if step.other and os.path.lexists(copy):
                 self._put(copy, path)
             case "renamed" | "moved" if os.path.lexists(path):
@@ -109,24 +72,53 @@ class Undoer(NamedTuple):
             case "rmdir":
                 path.mkdir(step.offset, parents=True, exist_ok=True)
             case "lift" if not copy.exists():
-                with path.open("rb") as file, (part := copy.with_name(f"{copy.name}.part")).open("wb") as end:
+                with opened(path) as file, (part := copy.with_name(f"{copy.name}.part")).open("wb") as end:
                     copy_bytes(file, step.size, end, 0, path.stat().st_size)
                 part.rename(copy)
             case "land":
                 _land(copy, path)
+
+    def keep_copy(self, step: Change) -> None:
+        """Move the old content of a step that is not undone into the stash, before its journal is cleared."""
+        path, copy = self.root / step.path, self.journals / step.other
+        if step.kind == "removed" and os.path.lexists(copy):
+            shutil.move(copy, self.stash.place(path))
+        elif step.kind == "bytes" and copy.is_file():
+            with copy.open("rb") as old, self.stash.place(path, step.offset).open("wb") as part:
+                copy_bytes(old, step.at, part, 0, step.size)
+
+    def _cut(self, path: Path, step: Change) -> None:
+        size = path.stat().st_size
+        if size < step.size:
+            raise StepRefused(reasons.SHORTER)
+        if size == step.size:
+            return
+        with opened(path, writes=True) as file:
+            # An edit that has moved the content would make us cut through what earlier steps have written.
+            if step.kind == "size" and step.at and fingerprint(file, step.size) != step.at:
+                raise StepRefused(reasons.DISTURBED)
+            if step.phase != START:
+                self.stash.keep(path, step.size, size)
+            file.truncate(step.size)
+
+    def _take_away(self, path: Path, step: Change) -> None:
+        place = self.stash.place(self.root / (step.other or step.path))
+        if step.other:
+            self.on_complete(step, place)
+        shutil.move(path, place)
 
     def _put(self, source: Path, path: Path) -> None:
         """Give a file a name, in place of the one that has it."""
         if os.path.lexists(path) and os.path.samestat(source.lstat(), path.lstat()):
             source.unlink()  # the process died before it removed the file
         elif path in self.pinned and _is_file(path):
-            with source.open("rb") as old, path.open("r+b") as file:
-                shutil.copyfileobj(old, file, _CHUNK)
+            with source.open("rb") as old, opened(path, writes=True) as file:
+                shutil.copyfileobj(old, file, CHUNK)
                 file.truncate()
             source.unlink()
         else:
             if os.path.lexists(path) and path.lstat().st_size:
-                shutil.move(path, self.attic.place(path))
+                shutil.move(path, self.stash.place(path))
             path.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(source, path)
 
@@ -141,6 +133,12 @@ class Undoer(NamedTuple):
                 source.rmdir()
 
 
+def fingerprint(file: BinaryIO, size: int) -> int:
+    """Return a checksum of the bytes before a size, as the library does."""
+    file.seek(max(size - _FINGERPRINT, 0))
+    return zlib.adler32(file.read(min(size, _FINGERPRINT))) + 1
+
+
 def _is_file(path: Path) -> bool:
     return path.is_file() and not path.is_symlink()
 
@@ -151,5 +149,5 @@ def _land(end: Path, path: Path) -> None:
     path.touch()
     if not note.is_symlink():
         note.symlink_to(str(path.stat().st_size))
-    with end.open("rb") as source, path.open("r+b") as file:
+    with end.open("rb") as source, opened(path, writes=True) as file:
         copy_bytes(source, 0, file, int(os.readlink(note)), end.stat().st_size)

@@ -1,4 +1,4 @@
-"""Take the files of a journal back to a boundary, and tell the user and the other ranks what has come of it."""
+"""Let one rank take the files of a journal back to a boundary, and tell the others what has come of it."""
 
 from __future__ import annotations
 
@@ -7,18 +7,21 @@ import json
 import logging
 import os
 import shutil
-import sys
-from collections.abc import Callable, Collection, Iterable
+import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
-from taskgraph.loop.steps.outputs.journal import FileJournal
+from taskgraph.errors import UsageError
+from taskgraph.loop.steps.outputs.journal import NO_ROOM, Destination, FileJournal
 from taskgraph.loop.steps.outputs.places import JournalPlaces
-from taskgraph.loop.steps.outputs.plan import LOST, UndoPlan
 from taskgraph.loop.steps.outputs.records import LOOP, DamagedJournal
+from taskgraph.loop.steps.outputs.report import shown, tell_of_undo
 
-_SHOWN = 5
+EARLY_S = 600.0
+"""The other ranks wait so long for the one that undoes for `taskgraph.resuming`."""
+_NAP_S = 0.02
+_RUNS, _UNDOES = 0, 1  # the bytes of the lock file
 
 log = logging.getLogger(__name__)
 
@@ -29,53 +32,104 @@ class UndoOutcome(NamedTuple):
     Attributes
     ----------
     is_complete
-        Whether the journal was there and whole.
-    stay, lost
-        The files that were left on purpose, and those that it could not take back.
+        Whether the journal was there, and could be used.
+    left
+        The files that have not gone back, with the reasons. An empty reason says that nothing is amiss.
     ours, undone
         Those of the files that it has looked at which are the job's own, and those of them that have gone back.
+    of_threads
+        As in `UndoPlan`.
     """
 
     is_complete: bool = False
-    stay: Collection[str] = ()
-    lost: Collection[str] = ()
+    left: dict[str, str] = {}  # noqa: RUF012 - nobody changes it
     ours: Collection[str] = ()
     undone: Collection[str] = ()
+    of_threads: Collection[str] = ()
 
 
 def go_back(
-    journal: FileJournal, segment: int, places: JournalPlaces, is_named: Callable[[str], bool], *, is_moved: bool
-) -> tuple[UndoOutcome, str]:
-    """Undo all since a boundary. Return the outcome, and what is wrong with the journal, if anything."""
+    journal: FileJournal, to: Destination, places: JournalPlaces, is_named: Callable[[str], bool], launch: int
+) -> UndoOutcome:
+    """Undo all since a boundary.
+
+    Raises
+    ------
+    UsageError
+        There is no room for that. The next launch goes on where this one has stopped.
+    """
     try:
-        plan = journal.go_back(segment, places.starts(), is_named, is_moved=is_moved)
+        plan = journal.go_back(to, places.starts(), is_named, launch)
     except (DamagedJournal, OSError) as error:
+        if isinstance(error, OSError) and error.errno in NO_ROOM:
+            raise UsageError(
+                f"the output files cannot be rolled back: {error.strerror} in {journal.root}. Nothing is lost. Make "
+                "room there, and start the job again"
+            ) from None
         with suppress(OSError):  # they may have the only copy of what the code before the loop has removed
             for directory in (*places.starts(), journal.directory):
-                shutil.move(directory, journal.attic.place(journal.root / directory.name))
-        return UndoOutcome(), f"cannot be used: {error}. What it has kept is in {_shown(journal.attic.directory)}"
-    _report(plan, journal)
+                shutil.move(directory, journal.stash.place(journal.root / directory.name))
+        log.warning("the journal cannot be used: %s. What it has kept is in %s", error, shown(journal.stash.directory))
+        return UndoOutcome()
+    tell_of_undo(plan, journal)
     left = {str(journal.root / path): why for path, why in plan.left.items()}
-    lost = [path for path, why in left.items() if why == LOST]
     ours = {str(journal.root / one.path): one.phase for one in plan.facts if one.kind == "ours"}
     undone = [path for path, phase in ours.items() if phase == LOOP]
-    return UndoOutcome(True, list(left.keys() - lost), lost, list(ours), undone), ""
+    return UndoOutcome(True, left, list(ours), undone, [str(journal.root / path) for path in plan.of_threads])
 
 
-def go_back_early(journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool]) -> None:
-    """Undo all since the newest boundary, unless the job still runs. Ranks do this one after the other."""
-    with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
-        fcntl.lockf(lock, fcntl.LOCK_EX, 1, 1)  # held only during an undo, and released by a death
-        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
-        if (segment := journal.newest()) is not None:
-            _report(journal.go_back(segment, places.starts(), is_named, is_early=True), journal)
+def go_back_early(
+    journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], *, has_ended: bool
+) -> None:
+    """Undo all since the newest boundary, unless the job still runs. One rank does this, and the others wait.
+
+    Parameters
+    ----------
+    has_ended
+        Whether the last launch of the job is known to have ended. Otherwise a lock has to tell.
+    """
+    turn = journal.directory / f"early.{places.start.name}"
+    try:
+        turn.mkdir()
+    except OSError:
+        until = time.monotonic() + EARLY_S
+        while turn.exists() and not (turn / "done").exists() and time.monotonic() < until:
+            time.sleep(_NAP_S)
+        return
+    try:
+        with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
+            if _is_free(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
+                plan = journal.go_back(Destination(segment), places.starts(), is_named, launch=None)
+                tell_of_undo(plan, journal)
+    finally:
+        try:
+            (turn / "done").mkdir()
+        except OSError:
+            shutil.rmtree(turn, ignore_errors=True)
+
+
+def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX, 1, _UNDOES)  # only ranks that know of no common launch meet here
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
+    except (BlockingIOError, PermissionError):
+        return False
+    except OSError as error:
+        if not has_ended:
+            log.warning(
+                "tg.resuming() leaves the files as the failure has left them, until the loop resumes: this file system "
+                "has no locks (%s), so another run of the job may still write them",
+                error.strerror,
+            )
+        return has_ended
+    return True
 
 
 def mark_as_running(journal: FileJournal) -> None:
     """Keep a second start of the job from undoing early, as long as this process lives."""
     with suppress(OSError):
         lock = os.open(journal.directory / "lock", os.O_WRONLY | os.O_CREAT, 0o600)
-        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
 
 
 def publish(journal: FileJournal, launch: int, outcome: UndoOutcome) -> None:
@@ -87,34 +141,7 @@ def publish(journal: FileJournal, launch: int, outcome: UndoOutcome) -> None:
 def published(journal: FileJournal, launch: int) -> UndoOutcome:
     """Return that outcome."""
     try:
-        is_complete, *paths = json.loads((journal.directory / f"leader.{launch:x}" / "outcome").read_text())
+        is_complete, left, *paths = json.loads((journal.directory / f"leader.{launch:x}" / "outcome").read_text())
     except (OSError, ValueError):
         return UndoOutcome()
-    return UndoOutcome(is_complete, *map(frozenset, paths))
-
-
-def _report(plan: UndoPlan, journal: FileJournal) -> None:
-    steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
-    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others are named below
-    newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
-    gone = {path for path in newest if not os.path.lexists(journal.root / path)}
-    passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
-    if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
-        attic = journal.attic.directory
-        kept = f"; what that took away is in {_shown(attic)} until the job writes it again" if attic.exists() else ""
-        print(f"taskgraph: undid the later changes to {listed(undone)}{kept}", file=sys.stderr, flush=True)
-    for why in dict.fromkeys(filter(None, plan.left.values())):
-        paths = [path for path in plan.left if plan.left[path] == why]
-        log.warning(
-            "these files do not go back, and steps that run again may repeat in them: %s (%s)", listed(paths), why
-        )
-
-
-def listed(paths: Iterable[str]) -> str:
-    """Return the first few of some paths, for a message."""
-    names = sorted({_shown(path) for path in paths})
-    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
-
-
-def _shown(path: str | Path) -> str:
-    return str(path).removeprefix(f"{os.getcwd()}/")
+    return UndoOutcome(is_complete, left, *map(frozenset, paths))

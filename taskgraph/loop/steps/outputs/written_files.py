@@ -19,7 +19,9 @@ from typing import Any
 
 from taskgraph.loop.state.adapter import mark_as_scratch
 from taskgraph.loop.state.origin import frame_of_program, own_work
-from taskgraph.loop.steps.outputs.undo import Attic
+from taskgraph.loop.steps.outputs import reasons
+from taskgraph.loop.steps.outputs.locks import opened
+from taskgraph.loop.steps.outputs.stash import Stash
 
 MOST_BYTES = 16 << 20
 """Of a larger file only the size is saved."""
@@ -42,12 +44,15 @@ class WrittenFiles:
         Whether a file that is opened now belongs to them.
     emptied
         Those that were open with ``"w"`` or ``"x"`` when a loop began.
+    made
+        Those that did not exist when this process opened them, or that it has emptied then.
     """
 
     def __init__(self) -> None:
         self.is_listening = True
         self.emptied: set[str] = set()
-        self._opened: dict[str, None] = {}
+        self.made: set[str] = set()
+        self._opened: dict[str, bool] = {}  # and whether that has made or emptied it
         self._first: dict[str, tuple[int, int] | None] = {}  # size and time when the loop began; None: it has changed
         self._streams: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._too_large: set[str] = set()
@@ -61,21 +66,24 @@ class WrittenFiles:
         if event == "open" and self.is_listening and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             is_path = isinstance(arguments[0], str | bytes | os.PathLike)
             if is_path and len(self._opened) < MOST_FILES and frame_of_program() is not None:
-                self._opened[os.path.abspath(os.fsdecode(arguments[0]))] = None
+                path = os.path.abspath(os.fsdecode(arguments[0]))
+                is_made = bool(arguments[2] & os.O_TRUNC) or _status(path) is None
+                self._opened[path] = is_made or self._opened.get(path, False)
 
     def begin_loop(self, logs: Iterable[str]) -> None:
         """Add some logs, and the files that were opened since the last loop. The first time, add all that are open."""
         self.is_listening = False
         with own_work():
-            opened = dict.fromkeys(map(os.path.realpath, [*self._opened, *logs]))
+            paths = dict.fromkeys(map(os.path.realpath, [*self._opened, *logs]))
+            self.made.update(os.path.realpath(path) for path, is_made in self._opened.items() if is_made)
         if self._opened or not self._has_looked:
             for stream, path in _open_for_writing():
-                if path in opened or not self._has_looked:
-                    self._streams[stream], opened[path] = path, None
+                if path in paths or not self._has_looked:
+                    self._streams[stream], paths[path] = path, None
                     self.emptied.update([path] if str(getattr(stream, "mode", ""))[:1] in ("w", "x") else [])
                     mark_as_scratch(stream)
         self.flush()
-        for path in opened:
+        for path in paths.keys() - _standard_streams():
             if (status := _status(path)) is not None:
                 self._first.setdefault(path, status)
         self._opened.clear()
@@ -94,13 +102,17 @@ class WrittenFiles:
             if not is_wanted(path) or (status := _status(path)) is None:
                 continue
             if status[0] <= MOST_BYTES:
-                with own_work(), suppress(OSError), open(path, "rb") as file:
+                with own_work(), suppress(OSError), opened(path) as file:
                     found[path] = file.read(), status != first
             elif status != first:
                 found[path] = status[0], True
                 if not has_journal(path):
                     self._warn_of_size(path)
         return found
+
+    def changed(self) -> list[str]:
+        """Return the files that the loops have changed."""
+        return [path for path, first in self._first.items() if _status(path) != first]
 
     def _warn_of_size(self, path: str) -> None:
         if path not in self._too_large:
@@ -112,24 +124,35 @@ class WrittenFiles:
                 MOST_BYTES >> 20,
             )
 
-    def restore(self, path: str, content: bytes | int, attic: Attic) -> None:
-        """Give a file a content that `take` has returned."""
+    def restore(self, path: str, content: bytes | int, stash: Stash) -> str:
+        """Give a file a content that `take` has returned. Return why it stays as it is, or an empty text.
+
+        Only two things may be taken away: what follows that content, and what the code before the loop has just written
+        into a new file. Anything else may be the work of somebody else.
+        """
         file = Path(path)
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.touch()
-        size = file.stat().st_size
-        with file.open("r+b") as stream:
-            if isinstance(content, bytes):
-                same = len(content) if content.startswith(stream.read(len(content))) else 0
-                attic.keep(file, same, size)
+        if not file.exists():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch()
+            self.made.add(path)
+        size, is_new = file.stat().st_size, path in self.made or path in self.emptied
+        with opened(file, writes=True) as stream:
+            if isinstance(content, int):
+                if size < content:
+                    return reasons.LOST if is_new else reasons.SHORTER
+                stash.keep(file, content, size)
+                stream.truncate(content)
+            elif (found := stream.read(len(content))) == content:
+                stash.keep(file, len(content), size)
+                stream.truncate(len(content))
+            elif is_new:
+                stash.keep(file, len(content) if content.startswith(found) else 0, size)
                 stream.seek(0)
                 stream.write(content)
                 stream.truncate()
-            elif size >= content:
-                attic.keep(file, content, size)
-                stream.truncate(content)
             else:
-                log.warning("%s had %d bytes, which the code before the loop has removed", path, content)
+                return reasons.SHORTER if size < len(content) else reasons.DISTURBED
+        return ""
 
     def go_on(self, changed: Iterable[str], offsets: Mapping[int, int]) -> None:
         """Note that the loop of an earlier run has changed some files, and where some descriptors are now."""
@@ -141,6 +164,11 @@ class WrittenFiles:
                     stream.seek(offsets[stream.fileno()])
                 elif self._first.get(self._streams[stream], ()) is None:
                     stream.seek(0, os.SEEK_END)
+
+
+def _standard_streams() -> set[str]:
+    """Return the files that standard output and error go to. The launcher and other processes write them too."""
+    return {os.path.realpath(f"/proc/self/fd/{fd}") for fd in (1, 2)}
 
 
 def _raw(stream: Any) -> Any:

@@ -1,0 +1,344 @@
+/* Keep the old content of files, as far as there is room, and give that room back when the program needs it. */
+#include "journal.h"
+
+#include <ctype.h>
+#include <dirent.h>
+#include <ftw.h>
+#include <sys/mman.h>
+#include <sys/statvfs.h>
+#include <sys/syscall.h>
+
+/* Wheels are built with headers that are older than these calls. */
+#if !defined SYS_copy_file_range && defined __x86_64__
+#define SYS_copy_file_range 326
+#elif !defined SYS_copy_file_range && defined __aarch64__
+#define SYS_copy_file_range 285
+#endif
+#ifndef F_OFD_GETLK
+#define F_OFD_GETLK 36
+#endif
+
+enum { BLOCK = 4096, FILES = 1024, READERS = 256, FINGERPRINT = 256, MOST_RESERVE = 1 << 30 };
+#define TICK_NS 20000000 /* the kernel gives files the time of its last tick */
+
+static File files[FILES];
+static int readers[READERS], reader_count;
+static int64_t spent, spent_in, copies;
+
+static bool keeps(void) { return settings->phase != NOTES && thread_phase != COMMIT; }
+
+/* Return whether a change to a file could be undone. Before the loop a child acts for the program, as `rm -r out`. */
+static bool is_undone(const char *path) {
+    Scope scope = scope_of(path);
+    return scope == NAMED || (scope == FOLLOWED && (!is_child || settings->phase == START));
+}
+
+/* ---- reading a file of the program ----
+ *
+ * To close any descriptor of a file releases all the locks that the process has on it by lockf or fcntl:
+ * https://man7.org/linux/man-pages/man2/fcntl_locking.2.html. So ours stays open while the file is locked. */
+
+static bool is_locked(int fd) {
+    struct flock lock = {.l_type = F_WRLCK};
+    return !fcntl(fd, F_OFD_GETLK, &lock) && lock.l_type != F_UNLCK; /* this kind of query sees our own locks too */
+}
+
+static bool is_readable(int fd) { return fd >= 0 && (fcntl(fd, F_GETFL) & (O_ACCMODE | O_DIRECT)) == O_RDWR; }
+
+static int open_reader(int fd, const char *path) {
+    struct stat wanted, found;
+    if (is_readable(fd)) return fd;
+    for (int at = reader_count && !stat(path, &wanted) ? reader_count : 0; at--;)
+        if (is_set_aside(readers[at]) && !(fcntl(readers[at], F_GETFL) & O_ACCMODE) && !fstat(readers[at], &found) &&
+            found.st_ino == wanted.st_ino && found.st_dev == wanted.st_dev) {
+            int reader = readers[at];
+            readers[at] = readers[--reader_count];
+            return reader;
+        }
+    return reader_count < READERS ? open(path, O_RDONLY | O_CLOEXEC) : -1;
+}
+
+static void close_reader(int reader, int fd) {
+    if (reader == fd || reader < 0) return;
+    if (is_locked(reader)) readers[reader_count++] = set_aside(reader);
+    else close(reader);
+}
+
+/* The same for a descriptor that was opened outside of the journal's lock. */
+void close_unless_locked(int fd) {
+    int error = errno;
+    if (enter()) {
+        if (reader_count < READERS) close_reader(fd, -1);
+        leave();
+    } else close(fd);
+    errno = error;
+}
+
+void close_readers(void) {
+    for (int at = reader_count; at--;) {
+        bool is_ours = is_set_aside(readers[at]);
+        if (is_ours && is_locked(readers[at])) continue;
+        if (is_ours) close(readers[at]);
+        readers[at] = readers[--reader_count];
+    }
+}
+
+/* Return a checksum of the bytes before a size, or 0 if they cannot be read. `fingerprint` in undo.py does the same. */
+int64_t fingerprint(int fd, const char *path, off_t size) {
+    char tail[FINGERPRINT];
+    ssize_t length = size < FINGERPRINT ? size : FINGERPRINT;
+    int reader = length ? open_reader(fd, path) : -1;
+    bool is_read = reader >= 0 && pread(reader, tail, length, size - length) == length;
+    close_reader(reader, fd);
+    return is_read ? adler32(1, tail, tail + length) + 1LL : 0;
+}
+
+/* ---- room ---- */
+
+/* A copy leaves room for the program's next file of its size, and for a tenth of a small disk. */
+static bool has_room(off_t size) {
+    struct statvfs disk;
+    if (statvfs(settings->root, &disk) || !disk.f_blocks) return true;
+    int64_t reserve = disk.f_blocks / 10 * disk.f_frsize;
+    return (int64_t)(disk.f_bavail * disk.f_frsize) > 3 * size + (reserve < MOST_RESERVE ? reserve : MOST_RESERVE);
+}
+
+static bool is_only_copy(void) { return settings->phase == START && settings->is_relaunch; }
+
+/* What the code before the loop destroys is the work of a whole job. It has no budget, and is kept only briefly. */
+static bool afford(off_t size) {
+    if (spent_in != settings->segment) spent_in = settings->segment, spent = 0;
+    if (is_only_copy()) return true;
+    if ((settings->phase != START && spent + size > settings->budget) || !has_room(size)) return false;
+    spent += size;
+    return true;
+}
+
+static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *walk) {
+    return remove(path), 0;
+}
+
+static bool remove_copies(void) {
+    bool has_removed = *settings->previous && !nftw(settings->previous, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+    DIR *journal = has_removed ? NULL : opendir(settings->directory);
+    for (struct dirent *entry; journal && (entry = readdir(journal));) {
+        const char *name = entry->d_name;
+        if (!isdigit(*name) || ends_with(name, ".log") || ends_with(name, ".unrecorded")) continue;
+        has_removed |= !unlinkat(dirfd(journal), name, 0);
+    }
+    if (journal) closedir(journal);
+    return has_removed;
+}
+
+/* Return whether a call that has failed is worth another try. No call tells in advance that a quota is nearly used up.
+ * The logs stay: if the disk is full all the same, the job fails, and needs them to resume. */
+bool gives_room(int result) {
+    if (result >= 0 || (errno != ENOSPC && errno != EDQUOT) || !enter()) return false;
+    bool has_removed = !is_only_copy() && remove_copies();
+    if (has_removed) spent = settings->budget, spent_in = settings->segment;
+    leave();
+    return has_removed;
+}
+
+/* ---- what this process knows of files ---- */
+
+static size_t bitmap_size(const File *file) { return file->size / BLOCK / 8 + 1; }
+
+static File *slot_of(dev_t device, ino_t inode) { return &files[(inode * 31 + device) % FILES]; }
+
+File *known(dev_t device, ino_t inode) {
+    File *file = slot_of(device, inode);
+    bool is_known = file->inode == inode && file->device == device && file->segment == settings->segment;
+    return is_known && keeps() ? file : NULL;
+}
+
+/* A file that nobody has touched since the job began is not the job's. It stays so until somebody empties it. */
+static off_t older_size(const File *earlier, const char *path, const struct stat *status) {
+    bool is_same = earlier->inode == status->st_ino && earlier->device == status->st_dev;
+    if (is_same && earlier->older_size && status->st_size >= earlier->older_size) return earlier->older_size;
+    int64_t changed = status->st_ctim.tv_sec * 1000000000LL + status->st_ctim.tv_nsec;
+    return changed + TICK_NS + lag_ns(path, status->st_dev) < settings->born_ns ? status->st_size : 0;
+}
+
+File *remember(const char *path, const struct stat *status, bool is_new) {
+    File *file = slot_of(status->st_dev, status->st_ino);
+    if (file->kept) munmap(file->kept, bitmap_size(file));
+    *file = (File){
+        .device = status->st_dev,
+        .inode = status->st_ino,
+        .segment = keeps() ? settings->segment : -1,
+        .size = status->st_size,
+        .older_size = is_new ? 0 : older_size(file, path, status),
+        .is_new = is_new,
+    };
+    return file;
+}
+
+File *file_of(const char *path, const struct stat *status) {
+    File *file = known(status->st_dev, status->st_ino);
+    return file ? file : remember(path, status, false);
+}
+
+void forget_files(void) {
+    for (int at = 0; at < FILES; at++) files[at].segment = -1, files[at].older_size = 0;
+}
+
+/* Say that a file is not the job's, although its time does not show that. */
+void tg_journal_disown(const char *path) {
+    struct stat status;
+    if (!enter()) return;
+    if (!stat(path, &status)) file_of(path, &status)->older_size = status.st_size;
+    leave();
+}
+
+/* ---- keeping bytes ---- */
+
+static bool copy(int from, off_t offset, int to, off_t at, off_t length) {
+    static char buffer[1 << 18];
+    int64_t began = now_ns();
+    for (ssize_t done = 1; length > 0 && done > 0; length -= done > 0 ? done : 0) {
+        if ((done = syscall(SYS_copy_file_range, from, &offset, to, &at, length, 0)) > 0) continue; /* may reflink */
+        done = pread(from, buffer, length < (off_t)sizeof buffer ? length : (off_t)sizeof buffer, offset);
+        if (done > 0 && (done = pwrite(to, buffer, done, at)) > 0) offset += done, at += done;
+    }
+    settings->spent_ns += now_ns() - began;
+    return length <= 0;
+}
+
+static void name_copy(char *name) {
+    sprintf(name, "%ld.%lx.%ld", (long)settings->segment, (long)process, (long)++copies);
+}
+
+/* All bytes that a process keeps in a segment go into one file. If that was removed for its room, another one takes
+ * over: in a new file of the same name the earlier records would find the wrong bytes. */
+static int open_for_bytes(char **name, off_t *at) {
+    static char own[64];
+    static int64_t of_segment, of_process;
+    int fd =
+        of_segment == settings->segment && of_process == process ? open(in_journal(own), O_WRONLY | O_CLOEXEC) : -1;
+    if (fd < 0) {
+        of_segment = settings->segment, of_process = process;
+        name_copy(own);
+        fd = open_in_journal(own, O_EXCL);
+    }
+    *name = own, *at = lseek(fd, 0, SEEK_END);
+    return fd;
+}
+
+static bool keep_bytes(int fd, const char *path, off_t offset, off_t end) {
+    char *name;
+    off_t at;
+    struct stat status;
+    int from = open_reader(fd, path), to = open_for_bytes(&name, &at);
+    if (!fstat(from, &status) && status.st_size < end) end = status.st_size; /* whoever cut it has kept the rest */
+    bool is_kept = afford(end - offset) && copy(from, offset, to, at, end - offset);
+    int error = errno;
+    if (!is_kept && ftruncate(to, at)) {
+    } /* give back the room that the program needs */
+    if (close(to) && is_kept) is_kept = false, error = errno;
+    close_reader(from, fd);
+    if (end <= offset) return true;
+    /* A call that is refused changes nothing, and needs no record. */
+    Record line = {"bytes", path, is_kept ? name : "", .size = end - offset, .offset = offset, .at = at};
+    if ((is_kept || !is_only_copy()) && !record(line)) return false;
+    errno = error;
+    return is_kept;
+}
+
+static bool is_kept(const File *file, off_t block) { return file->kept && file->kept[block / 8] >> block % 8 & 1; }
+
+/* Another rank may have emptied the file since this one has opened it, as MPI-IO does. */
+static bool is_older(File *file, int fd) {
+    struct stat status;
+    if (file->older_size && fd >= 0 && !fstat(fd, &status) && status.st_size < file->older_size) file->older_size = 0;
+    return file->older_size;
+}
+
+/* Keep the blocks of a range that are still as they were at the boundary. Either `fd` or `path` may be missing.
+ * `is_replaced`: the change may replace all of the content, which makes even an older file the job's own. */
+bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced) {
+    char found[PATH_MAX];
+    bool is_whole = true;
+    if (!keeps() || offset >= file->size || !length) return true;
+    off_t end = length < (size_t)(file->size - offset) ? offset + (off_t)length : file->size;
+    if (!file->kept)
+        file->kept = mmap(NULL, bitmap_size(file), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (file->kept == MAP_FAILED) file->kept = NULL;
+    for (off_t block = offset / BLOCK, first; block * BLOCK < end; block++) {
+        for (first = block; block * BLOCK < end && !is_kept(file, block);) block++;
+        if (block == first) continue;
+        if (!path && !(path_of(fd, found) && is_followed(path = found))) return true;
+        off_t from = first * BLOCK, to = block * BLOCK < file->size ? block * BLOCK : file->size;
+        if (is_undone(path) && (is_replaced || scope_of(path) == NAMED || !is_older(file, fd)))
+            is_whole &= keep_bytes(fd, path, from, to);
+        else record((Record){"bytes", path, .size = to - from, .offset = from, .at = NOT_NEEDED});
+        if (!is_whole && is_only_copy()) return false;
+        for (; first < block && file->kept; first++) file->kept[first / 8] |= 1 << first % 8;
+    }
+    return is_whole;
+}
+
+/* ---- keeping whole files ---- */
+
+static bool link_in_journal(const char *path, const char *name) {
+    if (!link(path, in_journal(name))) return true;
+    return errno == ENOENT && (make_journal(), !link(path, in_journal(name)));
+}
+
+static bool copy_into_journal(const char *path, const struct stat *status, const char *name) {
+    if (S_ISLNK(status->st_mode)) {
+        char target[PATH_MAX] = {0};
+        return readlink(path, target, sizeof target - 1) > 0 && !symlink(target, in_journal(name));
+    }
+    int from = open_reader(-1, path), to = open_in_journal(name, O_EXCL);
+    struct timespec times[] = {status->st_atim, status->st_mtim};
+    bool is_kept = copy(from, 0, to, 0, status->st_size) && !fchmod(to, status->st_mode & 0777) && !futimens(to, times);
+    int error = errno;
+    close_reader(from, -1);
+    if (close(to) && is_kept) is_kept = false, error = errno;
+    if (!is_kept) unlink(in_journal(name));
+    errno = error;
+    return is_kept;
+}
+
+static Record removal(const char *path, const struct stat *status, const char *name) {
+    return (Record){"removed", path, name, status->st_size,
+                    status->st_mtim.tv_sec * 1000000000LL + status->st_mtim.tv_nsec};
+}
+
+/* The file is about to lose its name. A hard link keeps it; on another file system it takes a copy.
+ * Return whether that is recorded. */
+bool keep_file(const char *path, const struct stat *status) {
+    char name[64];
+    File *file = known(status->st_dev, status->st_ino);
+    name_copy(name);
+    bool is_needed = keeps() && !(file && file->is_new) && is_undone(path);
+    bool is_kept = is_needed && afford(status->st_size);
+    is_kept = is_kept && (link_in_journal(path, name) || copy_into_journal(path, status, name));
+    if (is_needed && !is_kept && is_only_copy()) return false;
+    Record line = removal(path, status, is_kept ? name : "");
+    line.at = is_undone(path) ? 0 : NOT_NEEDED;
+    return record(line);
+}
+
+/* Put an empty twin in the place of a large file that is about to be emptied. That spares two copies of it. Only
+ * before the loop, where no rank has it open yet. Of several ranks that try it, the link of one succeeds, and the
+ * others wait, so that all get the same file. */
+void swap_for_empty(const char *path, struct stat *status) {
+    char name[64], twin[64];
+    if (status->st_nlink == 1 && status->st_uid == geteuid() && is_undone(path) && afford(status->st_size)) {
+        snprintf(name, sizeof name, "%ld.inode.%lu", (long)settings->segment, (unsigned long)status->st_ino);
+        name_copy(twin);
+        int fd = open_in_journal(twin, O_EXCL);
+        bool is_ready = !fchown(fd, -1, status->st_gid) && !fchmod(fd, status->st_mode & 07777);
+        close(fd);
+        if (is_ready && link_in_journal(path, name)) {
+            bool is_recorded = record(removal(path, status, name)) && record((Record){"made", path});
+            if (!is_recorded || rename(in_journal(twin), path)) unlink(in_journal(name));
+        }
+        unlink(in_journal(twin));
+    }
+    snprintf(name, sizeof name, "%ld.inode.%lu", (long)settings->segment, (unsigned long)status->st_ino);
+    for (ino_t old = status->st_ino, naps = 0; naps < 2000 && !access(in_journal(name), F_OK); naps++)
+        if (stat(path, status) || status->st_ino != old || usleep(1000)) return;
+}

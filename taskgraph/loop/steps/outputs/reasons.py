@@ -1,0 +1,36 @@
+"""Why a file may differ from that of an undisturbed run. Each text follows a list of files in a message."""
+
+from __future__ import annotations
+
+# They are not the job's to take back.
+FOREIGN = "they were there before the job, and may belong to others too; if they do not, list them in outputs="
+DISTURBED = "somebody else has changed them"
+OTHER_JOB = "another job in this directory writes them too"
+LOCKED = "another process has locked them"
+CHILD = "a child process has changed them; if they belong to this job, list them in outputs="
+CACHE = "they lie in a cache, which others may use"
+COMMITTED = "tg.on_commit has written them too, and that is never undone"
+ELSEWHERE = "they lie outside of this copy of the run"
+TEMPORARY = "they were there before the job, in a temporary or system directory; to roll them back, use outputs="
+
+# They are not as the job has left them.
+MISSING = "they are missing: they were moved, compressed or removed"
+SHORTER = "they are shorter than the job has left them: they were edited, or a lost host had not written them out"
+
+# The journal does not have the way back.
+LOST = "the journal has no copy of their old content: that needs room on the disk, and within outputs_limit_mb="
+UNRECORDED = "the journal could not record a change to them, as on a full disk"
+EXCHANGED = "they have swapped their names, which is not undone"
+BEYOND = "the journal does not reach back to this checkpoint"
+REWOUND = "a rewind has taken them back beyond this checkpoint, and what lies between is not written again"
+DAMAGED = "the journal is damaged"
+NO_JOURNAL = "the journal is missing"
+UNSEEN = "their changes were not seen, since the library of the journal was not loaded into the ranks"
+
+WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
+"""Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
+
+# Found while the job runs.
+PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"
+THREAD = "a thread writes them, and has not written again all that was undone: it may belong to earlier steps"
+UNSYNCED = "they could not be synced to the disk for a checkpoint"
