@@ -341,7 +341,7 @@ class Model:
         for path in now.keys() | state.tree.keys():
             old, new = state.tree.get(path), now.get(path)
             is_added_to = None not in (old, new) and FOREIGN.sub(b"", new) == FOREIGN.sub(b"", old)
-            is_marker = old is None and new == b""
+            is_marker = not old and not new  # a new empty file stays
             is_given_up = path in self.named and (old is None or path in self.touched)  # put back, or shared
             is_of_others = path.startswith(("moved.", "theirs/")) or (old and OLDER in old and path in self.touched)
             if old != new and not (is_added_to or is_marker or is_given_up or is_of_others):

@@ -132,7 +132,7 @@ class Standing(NamedTuple):
 _UNKNOWN = Standing()
 
 
-class Evidence(NamedTuple):
+class Observation(NamedTuple):
     """What a record shows.
 
     Attributes
@@ -195,7 +195,7 @@ class Ownership:
         if path in self.files:
             self.files[path] = self.files[path]._replace(time=0, sizes=(), extent=_UNCOUNTED, stamp=0)
 
-    def take(self, record: Change, *, is_copy: bool = False) -> Evidence:
+    def take(self, record: Change, *, is_copy: bool = False) -> Observation:
         """Take in a record. In a copy of the run, the files have other times than an earlier launch gave them."""
         path, source = record.path, record.paths[-1]
         if why := self._disturbance(record, is_copy=is_copy):
@@ -205,7 +205,7 @@ class Ownership:
         takes_lost_name = record.kind in ("renamed", "made") and self.of(path).exists
         if record.kind in ("removed", "rmdir", "renamed", "moved", "gone"):
             self._take_away(record)
-            return Evidence(old, why, takes_lost_name)
+            return Observation(old, why, takes_lost_name)
         if record.kind in ("unrecorded", "exchanged") and path:
             for one in [one for one in self.files if any(is_within(one, name) for name in record.paths)]:
                 self.forget_state(one)
@@ -217,7 +217,7 @@ class Ownership:
             self.files[path] = new._replace(is_committed=True) if record.phase == COMMIT else new
             if record.phase == START and new.is_ours:
                 self.first.setdefault(path, False)
-        return Evidence(self.of(path), why, takes_lost_name)
+        return Observation(self.of(path), why, takes_lost_name)
 
     def _disturbance(self, record: Change, *, is_copy: bool) -> str:
         source = record.paths[-1]

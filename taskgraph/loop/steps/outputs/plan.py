@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from taskgraph.loop.steps.outputs import consistency, reasons
 from taskgraph.loop.steps.outputs.compaction import condensed
-from taskgraph.loop.steps.outputs.ownership import Ownership, Evidence
+from taskgraph.loop.steps.outputs.ownership import Observation, Ownership
 from taskgraph.loop.steps.outputs.records import (
     CHILD,
     COMMIT,
@@ -156,8 +156,8 @@ class _History:
         self.steps = _carried_out(steps, now)
         self.judged = [(one, self.after.take(one)) for one in self.steps]
         self.outputs = self.after.outputs(now.is_named) | before.outputs(now.is_named) | set(now.half_undone)
-        for one, evidence in self.judged:
-            if evidence.standing.is_ours and one.phase != START:
+        for one, seen in self.judged:
+            if seen.standing.is_ours and one.phase != START:
                 self.outputs.update(one.paths)
         starts = [_carried_out(one, now) for one in starts]
         start = [record for one in starts for record in one]
@@ -209,7 +209,7 @@ def _walk_back(
             walk.block(path, why or reasons.DISTURBED)
             plan.left[path] = why
         backwards = (pair for pair in reversed(history.judged) if history.may_undo(pair[0]))
-        undone = [record for record, evidence in backwards if walk.undoes(record, evidence)][::-1]
+        undone = [record for record, seen in backwards if walk.undoes(record, seen)][::-1]
         # What the code before the loop has done is undone in full, so the steps find the files as they have left them.
         of_steps = _with_final_names(condensed([one for one in undone if one.phase != START]))
         of_start = condensed([one for one in undone if one.phase == START])
@@ -244,11 +244,11 @@ class _Walk:
         self.blocked.setdefault(path, why)
         self._plan.left.setdefault(path, "")
 
-    def undoes(self, record: Change, evidence: Evidence) -> bool:
+    def undoes(self, record: Change, seen: Observation) -> bool:
         source = record.paths[-1]
-        if evidence.disturbance == reasons.MISSING and record.phase == START:
+        if seen.disturbance == reasons.MISSING and record.phase == START:
             self._name(source, reasons.MISSING)  # the program has the new file open, and goes on in it
-        if why := self._why_not(record, evidence):
+        if why := self._why_not(record, seen):
             self._refuse(record, why)
         elif record.kind == "moved":
             self.blocked |= {rebased(path, *record.paths): reason for path, reason in self.blocked.items()}
@@ -257,9 +257,9 @@ class _Walk:
             self._vacated.discard(source)
             if record.kind in (*MAKES, "renamed"):
                 self._vacated.add(record.path)
-        if evidence.disturbance:
-            self._name(source, evidence.disturbance)
-        if evidence.takes_lost_name:
+        if seen.disturbance:
+            self._name(source, seen.disturbance)
+        if seen.takes_lost_name:
             self._name(record.path, reasons.MISSING)
         return not why
 
@@ -282,7 +282,7 @@ class _Walk:
         if record.phase == START and record.kind in WITH_COPY and record.other:
             self._plan.unused.append(record)
 
-    def _why_not(self, record: Change, evidence: Evidence) -> str:
+    def _why_not(self, record: Change, seen: Observation) -> str:
         for path in record.paths:
             within = (why for moved, why in self._moved.items() if is_within(path, moved))
             if why := self.blocked.get(path) or next(within, ""):
@@ -297,10 +297,10 @@ class _Walk:
             return _why_lost(record, self._now)
         if self._now.is_moved and record.path.startswith("/"):
             return reasons.ELSEWHERE
-        return self._why_not_ours(record, evidence) or next(filter(None, map(self._stay.get, record.paths)), "")
+        return self._why_not_ours(record, seen) or next(filter(None, map(self._stay.get, record.paths)), "")
 
-    def _why_not_ours(self, record: Change, evidence: Evidence) -> str:
-        source, standing = record.paths[-1], evidence.standing
+    def _why_not_ours(self, record: Change, seen: Observation) -> str:
+        source, standing = record.paths[-1], seen.standing
         if standing.is_ours or self._now.is_named(source) or record.kind == "unrecorded":
             return ""
         if record.kind in _OF_NAMES and record.phase == LOOP:
