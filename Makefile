@@ -51,7 +51,7 @@ RECIPE := pyproject.toml setup.py $(wildcard buildsystem/*)
 TORCH := torch==2.13.0
 
 # pip would use one core for this, and compile the tests of each package too. Some packages have files for other Pythons.
-# The build leaves it to Python, which compiles only the files that are imported.
+# Only the packages of the tests get it. The others leave it to Python, which compiles only the files that are imported.
 COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 
 JOBS := 2
@@ -69,7 +69,7 @@ ULFM := mpirun --with-ft ulfm --oversubscribe --allow-run-as-root -n 4 python
 demo: export OMP_NUM_THREADS := 1
 demo: export OMPI_MCA_mpi_yield_when_idle := 1
 demo: export TASKGRAPH_PROGRESS := off
-demo: build
+demo: build $(VENV)/.extra-examples
 	@printf '\n== A graph of 6 tasks factorizes a matrix, in one process and without a failure.\n'
 	python examples/factorize.py
 	@printf '\n== The same on 4 ranks, of which one is killed. The others take over, and the checksum is the same.\n'
@@ -210,7 +210,7 @@ $(VENV)/.torch: $(VENV)/.extra-test
 $(VENV)/.extra-%: $(VENV)/.installed
 	python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["$*"], sep="\n")' \
 	    | pip install --quiet --no-compile -r /dev/stdin
-	@$(COMPILE_PACKAGES)
+	@$(if $(filter test,$*),$(COMPILE_PACKAGES))
 	@touch $@
 
 # The extension, where only its sources changed: the installation compiles it too
