@@ -11,6 +11,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from taskgraph.loop.state.patches import TABLE
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "patches.md"
@@ -23,6 +25,7 @@ def output_of(code, directory):
     return json.loads(done.stdout)
 
 
+@pytest.mark.torch  # its adapter imports it
 def test_the_page_has_each_row_of_the_table_and_no_other():
     for package in ("taskgraph.loop.adapters", "taskgraph.loop.run.adapters"):
         for path in Path(importlib.import_module(package).__file__).parent.rglob("*.py"):
