@@ -6,7 +6,7 @@ import sys
 import time
 
 import pytest
-from batch import LIMIT_S, RING, assert_nothing_left
+from batch import LIMIT_S, RING, assert_nothing_left, pids
 from lab import HEAD
 
 from taskgraph.testing import spmd
@@ -45,7 +45,8 @@ def test_an_array_of_a_generated_script_is_a_chain_whose_last_link_finds_the_job
     script.write_text(text.replace("run --requeue", "run"))
     job = lab.submit(script, "--array=1-3%1", env={"TASKGRAPH_ARRAY": "chain"})
     lab.wait_for(lambda: out.exists() and "step 60" in out.read_text(), "the first task computes", LIMIT_S)
-    lab.run(HEAD, "scancel", "--signal=USR1", "--batch", f"{job}_1")
+    (supervisor,) = pids(lab, "n1", "taskgraph run")
+    lab.run("n1", "kill", "-USR1", supervisor)  # scancel --signal fails while other tasks of the array are pending
     lab.wait_for(lambda: not lab.run(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
     lines = out.read_text().splitlines()
     assert lines.count("step 0") == 1 and expected <= set(lines), lines

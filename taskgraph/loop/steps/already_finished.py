@@ -18,6 +18,7 @@ from taskgraph.loop.resume.finished import FinishedRun
 from taskgraph.loop.resume.task_state import TaskState, from_snapshot
 from taskgraph.loop.steps.meetings import meet_after_job
 from taskgraph.loop.steps.outputs.files import OutputFiles
+from taskgraph.loop.steps.outputs.relocation import with_moved_files
 from taskgraph.program.inputs import differences
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.checkpoints import inputs_of
@@ -45,7 +46,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
     rank = open_communicator().rank if ranks > 1 else 0
     meet = partial(meet_after_job, ranks)
     if run.manifest.final:  # an earlier state would cut the results
-        state = run.store.patiently(lambda: _final_state(run, rank))
+        state = with_moved_files(run.store.patiently(lambda: _final_state(run, rank)))
         files.start(meet, resumes=True, is_first_rank=rank == 0)
         files.restore(state.outputs, state.files, meet, is_edited=False)
         files.finish()

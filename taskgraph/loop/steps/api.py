@@ -32,6 +32,7 @@ from taskgraph.loop.steps.loop import Loop
 from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.session import Session
 from taskgraph.loop.steps.variables import function_in
+from taskgraph.runtime.checkpoints.relative_place import with_absolute_place
 from taskgraph.runtime.checkpoints.same_name import identity_of
 from taskgraph.runtime.rank.exit import note_exit_status
 
@@ -72,7 +73,7 @@ class _Process:
                 f"tg.resuming() has looked for the checkpoint and the job {self.asked[0]}, and tg.steps has "
                 f"{identity_of(job.config)}: give both the same name= and checkpoint="
             )
-        self.files.configure(job.config)
+        self.files.configure(with_absolute_place(job.config))  # they look at the store later, and a step may chdir
         self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
             will_resume(job.config)
@@ -308,7 +309,7 @@ def resuming(**options: Any) -> bool:
     config = StepsJob(options, number_of_ranks()).config
     if _process.asked is None or _process.asked[0] != identity_of(config):
         _process.asked = identity_of(config), will_resume(config)
-        _process.files.ask(config, will_resume=_process.asked[1])
+        _process.files.ask(with_absolute_place(config), will_resume=_process.asked[1])
     return _process.asked[1]
 
 

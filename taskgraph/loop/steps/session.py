@@ -31,6 +31,7 @@ from taskgraph.loop.steps.failure import ProgramFailed, fail
 from taskgraph.loop.steps.job import StepsJob
 from taskgraph.loop.steps.meetings import AllRanks, Meetings, meet_after_job
 from taskgraph.loop.steps.outputs.files import OutputFiles
+from taskgraph.loop.steps.outputs.relocation import with_moved_files
 from taskgraph.loop.steps.signals import Heard, OwnHandlers
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.verdict import Protection
@@ -354,10 +355,10 @@ class Session:
     def arrive(self) -> None:
         """Note that the program has reached the step of the saved state."""
         assert self.saved is not None
-        saved = self.saved
+        saved = with_moved_files(self.saved)
         has_worked = saved.earlier_steps or any(loop.count.step for loop in self.loops)
         is_edited = self.edit is not None and self.edit.is_edited
-        self.files.restore(self.saved.outputs, self.saved.files, self._meet_for_files, is_edited=is_edited)
+        self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited)
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
         self.watched.is_on_its_way_back = False
         if self.meetings.rank == 0:

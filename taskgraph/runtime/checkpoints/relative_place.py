@@ -36,6 +36,13 @@ def with_place_of_command(config: Config) -> Config:
     return replace(config, checkpoint=place)
 
 
+def with_absolute_place(config: Config) -> Config:
+    """Return options that name the same checkpoints after a change of the working directory."""
+    if config.checkpoint is None:
+        return config
+    return replace(config, checkpoint=anchored(config.checkpoint, os.getcwd()))
+
+
 def _has_checkpoints(place: str, name: str) -> bool:
     try:
         return bool(CheckpointStore(place, name).names())

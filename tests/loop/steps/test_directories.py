@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 
 import pytest
 
@@ -103,6 +104,43 @@ def test_paths_below_the_temporary_directory_of_a_batch_job_move_to_that_of_the_
     ]
     third = batch_job(102, {})
     assert third.status == 0 and "has finished" in third.stderr, third
+
+
+def test_a_small_open_file_goes_on_in_the_temporary_directory_of_the_next_batch_job(tmp_path):
+    source = """
+    log = open(os.path.join(os.environ["SLURM_TMPDIR"], "log.txt"), "w")
+    for step in tg.steps(10):
+        print(step, file=log, flush=True)
+        stop_at(5, step)
+    """
+    script = write(tmp_path / "work", source)
+    for directory, env, status in ((tmp_path / "job1", STOPS, 75), (tmp_path / "job2", {}, 0)):
+        directory.mkdir()
+        assert run(script, ranks=None, checkpoint="saved", env=env | {"SLURM_TMPDIR": str(directory)}).status == status
+        (directory / "log.txt").rename(tmp_path / "log.txt")
+        directory.rmdir()
+    assert logs_in(tmp_path) == {".": list("0123456789")}
+
+
+@pytest.mark.soak
+def test_files_go_back_to_a_checkpoint_that_lies_many_steps_behind_a_change_of_directory(tmp_path):
+    source = """
+    from taskgraph.loop.steps.outputs import trimming
+    trimming.WRITING_S, trimming.SURVEY_S, trimming.WORK_PER_COST = 3.0, 0.5, 0
+    os.makedirs("later", exist_ok=True)
+    for step in tg.steps(300, checkpoint="saved", checkpoint_every=200):
+        if step == 0:
+            os.chdir("later")
+        with open("log.txt", "a") as log:
+            print(step, file=log)
+        time.sleep(0.1 if "JOB_STOPS" in os.environ and 200 < step < 280 else 0)  # the journal is trimmed meanwhile
+        if step == 280:
+            die_once(rank=0)
+    """
+    script = write(tmp_path, source)
+    assert run(script, ranks=None, env=STOPS).status == -signal.SIGKILL
+    assert "goes on at step 200" in run(script, ranks=None).stderr
+    assert logs_in(tmp_path) == {"later": [str(step) for step in range(300)]}
 
 
 def test_only_a_directory_of_this_very_job_is_temporary():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections import deque
 from collections.abc import Container
 from pathlib import PurePath
@@ -10,7 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from taskgraph.backends.invocation import moves_since
 from taskgraph.loop.resume.edits import Start, text_of
+from taskgraph.loop.resume.task_state import TaskState
 from taskgraph.loop.state.entries import Slot, entries_of
 from taskgraph.loop.state.snapshot import LoopState
 from taskgraph.loop.steps.outputs.records import rebased
@@ -78,3 +81,14 @@ class Relocation(NamedTuple):
                 value.clear()
                 (value.update if type(value) is set else value.extend)(items)
         return value
+
+
+def with_moved_files(state: TaskState) -> TaskState:
+    """Return a state whose open files lie in the temporary directories of this batch job, not in those of its own."""
+    for old, new in moves_since(state.origin.get("temporary", {}), os.environ).items():
+        move = Relocation(old, new)
+        state = state._replace(
+            outputs=state.outputs._replace(positions=state.outputs.positions.renamed(move.path)),
+            files={move.path(path): content for path, content in state.files.items()},
+        )
+    return state
