@@ -180,7 +180,8 @@ def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_t
     native = {f"taskgraph/_native/{path.name}" for path in (ROOT / "taskgraph/_native").glob("*.p*") if path.is_file()}
     assert wanted | native | {"taskgraph/py.typed", "tests/test_build.py"} <= names
     made = [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
-    assert sorted(made) == [f"taskgraph/_native/journal/{name}.c" for name in ("calls", "journal", "streams")]
+    written_in_c = {str(path.relative_to(ROOT)) for path in ROOT.glob("taskgraph/_native/journal/*.c")}
+    assert set(made) == written_in_c
 
 
 @pytest.mark.soak
