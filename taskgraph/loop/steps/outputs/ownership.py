@@ -45,7 +45,7 @@ class Standing(NamedTuple):
     stamp
         That of its latest record, if it is known to exist.
     why_shared
-        The reason for `is_shared`.
+        The reason for `is_shared`, unless that is the usual one.
     """
 
     is_ours: bool = False
@@ -62,7 +62,7 @@ class Standing(NamedTuple):
     was_open: bool = False
     is_of_child: bool = False
     stamp: int = 0
-    why_shared: str = reasons.DISTURBED
+    why_shared: str = ""
 
     @property
     def exists(self) -> bool:
@@ -126,7 +126,7 @@ class Standing(NamedTuple):
         found = self._replace(time=0, sizes=(), extent=extent, until=max(self.until, time))
         if why != reasons.DISTURBED:
             return found
-        return found._replace(is_ours=False, is_shared=self.is_ours or self.is_shared, why_shared=why)
+        return found._replace(is_ours=False, is_shared=self.is_ours or self.is_shared, why_shared="")
 
 
 _UNKNOWN = Standing()
@@ -264,7 +264,7 @@ def _changed(old: Standing, record: Change) -> Standing | None:
     if kind in ("ours", "shared"):
         sizes = (record.size,) if record.time else ()
         fact = Standing(kind == "ours", kind == "shared", in_loop, 0, record.time, sizes)
-        return fact._replace(why_shared=record.other or reasons.DISTURBED)
+        return fact._replace(why_shared=record.other if kind == "shared" else "")
     return None if old is _UNKNOWN else _noted(old._replace(stamp=seen.stamp), record)
 
 

@@ -306,7 +306,7 @@ class _Walk:
         if record.kind in _OF_NAMES and record.phase == LOOP:
             return ""
         if standing.is_shared:
-            return standing.why_shared
+            return standing.why_shared or reasons.DISTURBED
         return reasons.CHILD if standing.is_of_child or record.phase == CHILD else reasons.FOREIGN
 
     def _has_effect(self, record: Change) -> bool:
