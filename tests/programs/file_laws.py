@@ -207,7 +207,9 @@ class State:
 class Model:
     def __init__(self, seed, has_disk):
         self.seed, self.rng, self.root = seed, random.Random(f"{seed} model"), Path.cwd()
-        self.neighbours = [one for one in (self.edit, self.move, self.sweep) if self.rng.random() < 0.5]
+        # Without the preloaded library nothing shows an edit of a file that was open since the last boundary.
+        neighbours = [self.edit] * IS_PRELOADED + [self.move, self.sweep]
+        self.neighbours = [one for one in neighbours if self.rng.random() < 0.5]
         self.neighbours += [self.fill] * (has_disk and self.rng.random() < 0.4)
         self.states, self.abandoned, self.named = [], [], set()
         self.rows = self.boundaries = 0
@@ -226,7 +228,6 @@ class Model:
         return b"<foreign %d>\n" % self.rows
 
     def victim(self):
-        # Without the preloaded library nothing is known of a file while the job has it open.
         paths = [*NAMES, "log", "settings", "frames/1", *["held", "table"] * IS_PRELOADED]
         path = self.rng.choice(paths)
         return path if os.path.isfile(path) and os.path.getsize(path) else None
