@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.crowds import operation_s
 
 
@@ -64,13 +65,12 @@ class EtcdAccess:
 
     def encode(self) -> str:
         """Return the access as JSON, with the secrets in plain text."""
-        return json.dumps(asdict(self))
+        return typed_json.dumps(self).decode()
 
     @classmethod
     def decode(cls, text: str) -> EtcdAccess:
         """Read what `encode` wrote."""
-        fields = json.loads(text)
-        return cls(**{**fields, "endpoints": tuple(fields["endpoints"])})
+        return typed_json.convert(cls, json.loads(text))  # an error of `loads` would show the password
 
 
 def _pem(option: str, path: str | None) -> str | None:

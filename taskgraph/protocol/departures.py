@@ -6,12 +6,12 @@ no mistake: rank 0 may write a file for an hour before the same ``break``.
 
 from __future__ import annotations
 
-import json
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from taskgraph.ids import Rank
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.blocking_calls import may_block
 from taskgraph.protocol.stacks import Frame
 
@@ -63,13 +63,12 @@ class Departure(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the value of its key."""
-        return json.dumps(self).encode()
+        return typed_json.dumps(self)
 
     @classmethod
     def decode(cls, value: bytes) -> Departure:
         """Decode the value of its key."""
-        rank, at = json.loads(value)
-        return cls(rank, Counters(*at))
+        return typed_json.loads(cls, value)
 
     @property
     def is_by_exception(self) -> bool:

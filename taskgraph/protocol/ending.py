@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
 
 from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.protocol import typed_json
 
 STOPPED_EARLY = 75
 """The exit status of a job that was asked to stop early, with a checkpoint to resume from. It is EX_TEMPFAIL."""
@@ -56,16 +55,12 @@ class Ending:
 
     def encode(self) -> bytes:
         """Return the value of the key ``status``."""
-        return json.dumps(asdict(self)).encode()
+        return typed_json.dumps(self)
 
     @classmethod
     def decode(cls, value: bytes) -> Ending:
         """Read the value of the key ``status``. Raises ValueError if it is invalid."""
-        fields = json.loads(value)
-        if not isinstance(fields, dict) or not isinstance(fields.get("status"), int):
-            raise ValueError(f"not the ending of a job: {value[:80]!r}")
-        known: dict[str, Any] = {name: fields[name] for name in cls.__slots__ if fields.get(name) is not None}
-        return cls(**known)
+        return typed_json.loads(cls, value)
 
     def describe(self) -> str:
         """Return the message in one line, with rank, task, epoch and channel if they are known."""

@@ -9,14 +9,14 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.ending import STOPPED_EARLY
 
 FAILED = 70
@@ -105,18 +105,12 @@ class Pod:
 
     def encode(self) -> str:
         """Return the report as JSON."""
-        return json.dumps(asdict(self))
+        return typed_json.dumps(self).decode()
 
     @classmethod
     def decode(cls, text: str) -> Pod:
         """Read the result of `encode`. Raises ValueError for any other text."""
-        try:
-            fields = json.loads(text)
-            run = fields["run"] and PodRun(**fields["run"] | {"members": tuple(map(tuple, fields["run"]["members"]))})
-            held = tuple(Held(*some) for some in fields["held"])
-            return cls(**fields | {"run": run, "held": held, "dismissed": tuple(fields["dismissed"])})
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"not the report of a pod: {text[:80]!r}") from error
+        return typed_json.loads(cls, text)
 
 
 def remembered(pods: Iterable[Pod]) -> PodRun | None:

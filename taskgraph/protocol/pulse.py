@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from taskgraph.ids import Host
-from taskgraph.protocol.lost_time import Ledger, Stretch
+from taskgraph.protocol import typed_json
+from taskgraph.protocol.lost_time import Ledger
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +90,9 @@ class Pulse:
 
     def encode(self) -> str:
         """Return the pulse as JSON."""
-        return json.dumps(asdict(self))
+        return typed_json.dumps(self).decode()
 
     @classmethod
     def decode(cls, text: str) -> Pulse:
         """Read what `encode` has returned."""
-        fields = json.loads(text)
-        ledger = {name: Stretch(**one) if isinstance(one, dict) else one for name, one in fields["ledger"].items()}
-        position = fields["position"] | {"inner": tuple(map(tuple, fields["position"]["inner"]))}
-        return cls(**fields | {"position": JobPosition(**position), "ledger": Ledger(**ledger)})  # type: ignore[arg-type]
+        return typed_json.loads(cls, text)

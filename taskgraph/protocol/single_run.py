@@ -13,11 +13,11 @@ Each run has a file in the store, its heartbeat, which it renews while it lives.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import Enum, auto
 
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 
 BEAT_S = 1.0
@@ -73,16 +73,14 @@ class Heartbeat:
 
     def encode(self) -> bytes:
         """Return the content of the file."""
-        return json.dumps(asdict(self)).encode()
+        return typed_json.dumps(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Heartbeat | None:
         """Read the content of the file. Return None if it is invalid or only partly written."""
         try:
-            fields = json.loads(data)
-            rank, launcher = tuple(fields.pop("rank")), fields.pop("launcher")
-            return cls(rank=rank, launcher=None if launcher is None else tuple(launcher), **fields)
-        except (ValueError, TypeError, KeyError, AttributeError):
+            return typed_json.loads(cls, data)
+        except ValueError:
             return None
 
     def describe(self) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from taskgraph.errors import CheckpointDamaged
+from taskgraph.protocol import typed_json
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +38,7 @@ class Summary:
 
     def encode(self) -> bytes:
         """Return the first part of the state."""
-        return json.dumps(asdict(self), separators=(",", ":")).encode()
+        return typed_json.dumps(self)
 
     @staticmethod
     def is_in(part: bytes | bytearray | memoryview) -> bool:
@@ -49,8 +49,6 @@ class Summary:
     def decode(cls, part: bytes | bytearray | memoryview) -> Summary:
         """Read the first part of a state. Raises CheckpointDamaged."""
         try:
-            fields = json.loads(bytes(part))
-            known = {name: fields[name] for name in cls.__slots__ if name in fields}
-            return replace(cls(**known), parts=tuple(fields.get("parts", ())))
-        except (AttributeError, TypeError, ValueError, RecursionError) as error:
-            raise CheckpointDamaged(f"its summary cannot be read: {error!r}") from error
+            return typed_json.loads(cls, bytes(part))
+        except ValueError as error:
+            raise CheckpointDamaged(f"its summary cannot be read: {error}") from error

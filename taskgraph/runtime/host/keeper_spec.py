@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from taskgraph.backends.processes import Process
 from taskgraph.config import Config, Placement
 from taskgraph.ids import Host, Rank
+from taskgraph.protocol import typed_json
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
 EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
@@ -87,12 +87,9 @@ class KeeperSpec:
 
     def encode(self) -> str:
         """Return the configuration as JSON."""
-        return json.dumps(asdict(self))
+        return typed_json.dumps(self).decode()
 
     @classmethod
     def decode(cls, text: str) -> KeeperSpec:
         """Decode the result of `encode`."""
-        fields = json.loads(text)
-        launcher = tuple(Process(*process) for process in fields["launcher"])
-        supervisor = fields["supervisor"] and Process(*fields["supervisor"])
-        return cls(**{**fields, "ranks": tuple(fields["ranks"]), "launcher": launcher, "supervisor": supervisor})
+        return typed_json.loads(cls, text)
