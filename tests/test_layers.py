@@ -20,7 +20,7 @@ PACKAGE = ROOT / "taskgraph"
 
 # The lowest first. What shares a line is one layer: its modules may import each other, but never in a circle.
 LAYERS = (
-    ("ids", "errors", "spelling", "config", "trace"),
+    ("ids", "errors", "notices", "program_needs", "spelling", "config", "trace"),
     ("program",),
     ("protocol",),
     ("record",),

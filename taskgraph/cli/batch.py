@@ -16,6 +16,7 @@ from taskgraph.cli.batch_script import BatchRequest, pbs_script, slurm_script
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.run import LAUNCHER, TORCH
 from taskgraph.cli.times import Seconds, read_time_limit
+from taskgraph.notices import say
 
 _MEMORY = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt])(?:i?b|i)?|(\d+)")
 
@@ -104,7 +105,7 @@ def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.
             _refuse_what_is_slurms(request)
         ours = {option for parameter in ctx.command.params for option in parameter.opts}
         for warning in _warnings(request, ours, is_named=name is not None):
-            click.echo(f"taskgraph: {warning}", err=True)
+            say(warning)
         click.echo(write(request), nl=False)
 
     for option in reversed(_OPTIONS):

@@ -20,6 +20,7 @@ from taskgraph.cli.run import program
 from taskgraph.cli.times import Seconds
 from taskgraph.config import PREFIX, Config
 from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.notices import say
 from taskgraph.protocol.pods import FAILED
 from taskgraph.runtime.pod.main import run_pod
 from taskgraph.runtime.pod.plan import PodPlan
@@ -132,7 +133,7 @@ def manifest(ctx: click.Context, /, **given: Any) -> None:
     name = spelling.object_name(given["name"] or _driver_name(words))
     environ = _environ(name, given)
     if given["queue"] and f"{PREFIX}CHECKPOINT" not in environ:
-        _say("without --volume, --checkpoint or checkpoint= in the driver, a job that Kueue preempts begins again")
+        say("without --volume, --checkpoint or checkpoint= in the driver, a job that Kueue preempts begins again")
     patience_s = given["patience"] if given["patience"] is not None else math.inf if given["gpus"] else 0
     options = [f"--pods={given['pods']}", f"--ranks={given['ranks']}", f"--grace={math.ceil(given['grace'])}"]
     options += [f"--patience={patience_s:g}"] * bool(patience_s) + ["--torch"] * given["torch"]
@@ -209,12 +210,8 @@ def pod(ctx: click.Context, /, **given: Any) -> None:
     """Be one pod of the Job that ``taskgraph kubernetes manifest`` has printed."""
     plan = PodPlan(program=program(ctx.obj), **given)
     try:
-        status = run_pod(plan, _say)
+        status = run_pod(plan, say)
     except TaskgraphError as error:
-        _say(str(error))
+        say(str(error))
         status = FAILED
     sys.exit(status)
-
-
-def _say(text: str) -> None:
-    click.echo(f"taskgraph: {text}", err=True)

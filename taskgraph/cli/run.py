@@ -17,8 +17,8 @@ from taskgraph.backends.driver_source import shown_config
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import refuse_unknown
-from taskgraph.console.log import say
 from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.notices import say
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.runtime.supervisor.launch import Launch
 from taskgraph.runtime.supervisor.standard_output import relayed_output

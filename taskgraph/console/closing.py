@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from taskgraph.notices import notice
 from taskgraph.record.model import Event, Record, Times
 from taskgraph.record.stragglers import find_stragglers
 from taskgraph.record.words import duration, percent, printable
@@ -21,12 +22,12 @@ def summary(record: Record) -> list[str]:
         return []
     stragglers = find_stragglers(record.ranks)
     lines = [f"{duration(record.running_s)} in all: {shares(record.time)}", *([str(stragglers)] if stragglers else [])]
-    return [f"taskgraph: {line}" for line in lines]
+    return [notice(line) for line in lines]
 
 
 def long_boundary(event: Event, record: Record) -> str:
     """Return the message for a boundary that has held the job up."""
-    line = f"taskgraph: saving the state at {record.position.unit} {event.step} took {duration(event.cost_s)}"
+    line = notice(f"saving the state at {record.position.unit} {event.step} took {duration(event.cost_s)}")
     largest = ", ".join(f"{printable(one.name)} ({size(one.nbytes)})" for one in record.variables[:3])
     advice = {
         "tg.steps": "Name what the next step does not need in scratch=",
@@ -40,4 +41,4 @@ def cost_of_relaunch(event: Event, record: Record) -> str:
     """Return the message for a job that is back at its steps, after a failure that has ended all its ranks."""
     reached = int(dict(event.details).get("reached", 0))
     again = f", and the {record.position.unit}s up to about {reached} run again" if reached > event.step else ""
-    return f"taskgraph: this has cost a pause of {duration(event.cost_s)}{again}"
+    return notice(f"this has cost a pause of {duration(event.cost_s)}{again}")

@@ -1,32 +1,12 @@
-"""Show the messages of taskgraph with its name, and its warnings too if the program has not configured `logging`."""
+"""Show the warnings of taskgraph with its name, if the program has not configured `logging`."""
 
 from __future__ import annotations
 
 import logging
-import os
-import sys
 from contextlib import suppress
 from functools import cache
 
-
-def say(text: str) -> None:
-    """Write a message to standard error. If nobody reads that any more, the job goes on and keeps its status."""
-    try:
-        sys.stderr.write(f"taskgraph: {text}\n")  # a single write, because other ranks write too
-        sys.stderr.flush()
-    except BrokenPipeError:
-        discard_standard_error()
-    except (OSError, ValueError, AttributeError):  # the stream is closed, or there is none
-        pass
-
-
-def discard_standard_error() -> None:
-    """Send standard error to the null device, since its reader has gone.
-
-    A line that could not be written stays in the buffer. Python would try it again at exit, and end with status 120.
-    """
-    with suppress(OSError, ValueError), open(os.devnull, "wb") as null:
-        os.dup2(null.fileno(), sys.stderr.fileno())
+from taskgraph.notices import say
 
 
 class _LastResort(logging.Handler):

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, TextIO
 
-from taskgraph.console.log import discard_standard_error
 from taskgraph.ids import Epoch
+from taskgraph.notices import discard_standard_error, notice
 
 if TYPE_CHECKING:
     from taskgraph.console.bar import Bar
@@ -130,7 +130,7 @@ class Progress:
         elif self._mode == "lines":
             figures = [f"{self._unit} {epoch}" + (f" of {epochs}" if epochs is not None else ""), str(self._pace)]
             line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
-            self._attempt(lambda: print(f"taskgraph: {line}", file=self._stream, flush=True))
+            self._attempt(lambda: print(notice(line), file=self._stream, flush=True))
 
     def _draw(self, epoch: Epoch, epochs: int | None) -> None:
         if self._bar is None:

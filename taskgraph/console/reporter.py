@@ -13,9 +13,9 @@ from taskgraph.backends.launcher import Launched, launchers, survives, terminal
 from taskgraph.backends.processes import Process
 from taskgraph.config import Config
 from taskgraph.console.closing import cost_of_relaunch, long_boundary, summary
-from taskgraph.console.log import discard_standard_error
 from taskgraph.console.progress import Progress
 from taskgraph.ids import Epoch, Rank
+from taskgraph.notices import PREFIX, discard_standard_error, notice
 from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -36,8 +36,8 @@ def failure(ending: Ending) -> str:
     if ending.status == 0:
         return ""
     reason = " ".join(ending.describe().split())  # one line, even if the message of an exception has several
-    line = f"taskgraph: {reason or 'the job ended'} (status {ending.status})"
-    return "\n".join(filter(None, [ending.details.rstrip(), ending.saved and f"taskgraph: {ending.saved}", line]))
+    line = notice(f"{reason or 'the job ended'} (status {ending.status})")
+    return "\n".join(filter(None, [ending.details.rstrip(), ending.saved and notice(ending.saved), line]))
 
 
 SUMMARY_S = 2.0
@@ -59,7 +59,7 @@ def recovery(recovered: Recovered, position: JobPosition) -> str:
     lost = lost or f"{several('rank', after.dead)} lost"
     undone = ["what was committed after that is undone"] if after.undoes else []
     made = [f"{several('task', after.rebuild)} made from checkpoint {after.checkpoint}"] if after.checkpoint else []
-    return f"taskgraph: {'; '.join([lost, *_takeovers(recovered), *made, *undone, _goes_on(recovered, position)])}"
+    return notice("; ".join([lost, *_takeovers(recovered), *made, *undone, _goes_on(recovered, position)]))
 
 
 def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Event:
@@ -79,7 +79,7 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
         step=position.done,
         cost_s=recovered.restored_s,
         ranks=tuple(rank for rank in recovered.before.live if rank not in after.host_of)[:64],
-        text=recovery(recovered, position).removeprefix("taskgraph: ")[:1000],
+        text=recovery(recovered, position).removeprefix(PREFIX)[:1000],
         details=tuple(details.items()),
     )
 
@@ -87,16 +87,15 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
 def resumption(checkpoint: Name, where: str, unit: str = "epoch") -> str:
     """Return the message for a job that resumes from a checkpoint of an earlier run."""
     at = f" at epoch {checkpoint.boundary}," if unit == "epoch" else ""
-    return f"taskgraph: the job goes on{at} from checkpoint {checkpoint} at {where}"
+    return notice(f"the job goes on{at} from checkpoint {checkpoint} at {where}")
 
 
 def relaunch(number: int, decision: Decision, unit: str = "epoch") -> str:
     """Return the message for a job that was launched again, for the `number`th time."""
     if unit == "epoch":
-        return f"taskgraph: relaunch {number} goes on at epoch {decision.boundary}: {decision.why}"
-    return f"taskgraph: relaunch {number} " + (
-        "goes on from the last saved state" if decision.boundary else "begins again"
-    )
+        return notice(f"relaunch {number} goes on at epoch {decision.boundary}: {decision.why}")
+    how = "goes on from the last saved state" if decision.boundary else "begins again"
+    return notice(f"relaunch {number} {how}")
 
 
 def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
@@ -104,8 +103,8 @@ def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
     before, after = recovered.before.layout.load, recovered.decision.layout.load
     if after <= before:
         return ""
-    slower = (
-        f"taskgraph: a process now runs {after} tasks in place of {before}, and the others wait for it: steps take up "
+    slower = notice(
+        f"a process now runs {after} tasks in place of {before}, and the others wait for it: steps take up "
         f"to {after / before:.2g} times as long"
     )
     if is_supervised:
@@ -118,7 +117,7 @@ def survival(ledger: Ledger, position: JobPosition) -> str:
     failures = f"{ledger.failures} failure{'s' if ledger.failures != 1 else ''}"
     knows_all = len(ledger.lost_ranks) >= ledger.failures  # a failure that ends an attempt names no rank
     lost = f" ({several('rank', dict.fromkeys(ledger.lost_ranks))} lost)" if knows_all else ""
-    return f"taskgraph: {position.done} {position.unit}s, {failures} survived{lost}, {ledger.lost_s:.2f} s of time lost"
+    return notice(f"{position.done} {position.unit}s, {failures} survived{lost}, {ledger.lost_s:.2f} s of time lost")
 
 
 def _lost(recovered: Recovered, tombstone: Tombstone) -> str:
@@ -214,7 +213,7 @@ class Reporter:
         """Print where the time went, unless an error has to be the last line."""
         if record.state in ("finished", "stopped") and self._mode != "off" and self.sums_up(record):
             self._progress.close()
-            kept = [] if kept_at is None else [f"taskgraph: the record of the run is in {printable(kept_at)}"]
+            kept = [] if kept_at is None else [notice(f"the record of the run is in {printable(kept_at)}")]
             for line in (*summary(record), *kept):
                 self._print(line)
 

@@ -10,13 +10,14 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.notices import PREFIX
 from taskgraph.program.canonical import Leaf, ValueKind, encoded
 from taskgraph.program.objects import Incomparable, leaves_of
 
 _SHOWN = 3
 """How many lines of a difference are shown."""
 
-_FRAMEWORK = re.compile(r"taskgraph: |.*fault (not )?injected: ")
+_FRAMEWORK = re.compile(rf"{PREFIX}|.*fault (not )?injected: ")
 """Matches lines of taskgraph itself. They are among those of the driver if both go to the same file or logger."""
 _OF_HYDRA = re.compile(
     r"^=+\n=   BAD TERMINATION OF ONE .*\n(=.*\n)+|^YOUR APPLICATION TERMINATED WITH .*\n(.*\n)Please see the FAQ.*",

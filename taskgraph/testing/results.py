@@ -11,13 +11,14 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from taskgraph.notices import PREFIX
 from taskgraph.testing.differences import in_file
 
 MOST_FILES, MOST_BYTES = 20_000, 64 << 20
 
 _NUMBER = re.compile(r"0x[0-9a-f]+|[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|\bnan\b|\binf\b")
 _TIME = re.compile(r"\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+(e-?\d+)? ?([mµun]?s|sec(ond)?s?|min|\w+/s|s/\w+)\b")
-_NO_RESULT = re.compile(r"^(taskgraph: .*|.*Warning: .*(\n  .*)?|.*\d%\|.*)$", re.MULTILINE)
+_NO_RESULT = re.compile(rf"^({PREFIX}.*|.*Warning: .*(\n  .*)?|.*\d%\|.*)$", re.MULTILINE)
 """Our own lines, warnings that each process gives once, with their source, and progress bars."""
 
 Column = tuple[str, int]

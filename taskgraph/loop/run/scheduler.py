@@ -23,6 +23,7 @@ from taskgraph.loop.run.comm.constants import ANY
 from taskgraph.loop.run.interrupt import Interrupt, InterruptHandled
 from taskgraph.loop.run.turns import TurnThread
 from taskgraph.loop.state import holdings, random_state
+from taskgraph.notices import say
 from taskgraph.program.task_messenger import TaskMessenger
 from taskgraph.protocol.pacing import LossLimit, Pace, retry_s
 from taskgraph.protocol.quiescence import NEVER, Probe, ProbeReply, Quiescence, QuiescenceDetector, StepLimits, Verdict
@@ -233,7 +234,7 @@ class Scheduler:
             self._count_cost()
             period_s = time.monotonic() - self._began
             if news := self._loss_limit.note(self._due - self._began, period_s, self._cost):
-                print(f"taskgraph: {news}", file=sys.stderr, flush=True)
+                say(news)
 
     def _allow(self, more_steps: int) -> None:
         """Set how many steps a task may still begin when the next boundary is announced.

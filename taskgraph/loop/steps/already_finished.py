@@ -13,12 +13,12 @@ from taskgraph.backends.checkpoint_file import LOOP
 from taskgraph.backends.invocation import inherited_environment
 from taskgraph.backends.mpi import open_communicator
 from taskgraph.config import Config
-from taskgraph.console.log import say
 from taskgraph.loop.resume.finished import FinishedRun
 from taskgraph.loop.resume.task_state import TaskState, from_snapshot
 from taskgraph.loop.steps.meetings import meet_after_job
 from taskgraph.loop.steps.outputs.files import OutputFiles
 from taskgraph.loop.steps.outputs.relocation import with_moved_files
+from taskgraph.notices import say
 from taskgraph.program.inputs import differences
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.checkpoints import inputs_of

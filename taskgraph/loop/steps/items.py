@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import numpy as np
 
-from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.loop.resume.clocks import is_reading
 from taskgraph.loop.state import random_state
@@ -26,6 +25,7 @@ from taskgraph.loop.state.origin import is_of_program
 from taskgraph.loop.state.pickling import dumps, loads
 from taskgraph.loop.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.loop.state.walk import Unkeepable, reach
+from taskgraph.notices import say
 
 _MOST_PARTS, _MOST_BYTES = 64, 1 << 20
 

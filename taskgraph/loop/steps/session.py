@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from taskgraph._native.steps import Count
 from taskgraph.backends.rank_status import RankStatusTable
-from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.loop.resume.marks import Mark
@@ -36,6 +35,7 @@ from taskgraph.loop.steps.signals import Heard, OwnHandlers
 from taskgraph.loop.steps.stride import Stride
 from taskgraph.loop.steps.verdict import Protection
 from taskgraph.loop.steps.watched import WatchedProgram
+from taskgraph.notices import say
 from taskgraph.program.framework import LARGE_STATE, Stored
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from collections.abc import Iterable
 
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.gaps import GAPS, Gap
 from taskgraph.loop.steps.meetings import Meetings
+from taskgraph.notices import say
 
 MOST = 8
 """A job names so many gaps."""
@@ -92,5 +92,5 @@ class Protection:
         return [f"NOT PROTECTED: {text}" for text in self._why_wrong()]
 
     def _say(self, lines: Iterable[str]) -> None:
-        if self._meetings.rank == 0 and (text := "".join(f"taskgraph: {line}\n" for line in lines)):
-            print(text, end="", file=sys.stderr, flush=True)
+        if self._meetings.rank == 0:
+            say(*lines)

@@ -13,6 +13,7 @@ from taskgraph.backends.coordinator import Coordinator
 from taskgraph.backends.processes import Process, print_for
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.ids import Rank
+from taskgraph.notices import notice
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.departures import Counters, Departure
 from taskgraph.protocol.ending import Ending
@@ -86,4 +87,4 @@ def _end_job(coordinator: Coordinator, why: str, waiting: Process) -> None:
     """End the job, and print why for a rank that may not be able to."""
     write = etcd_keys.end_job(Ending(status=1, message=why))
     if coordinator.write({**write.entries, etcd_keys.PRINTED_BY: b""}, absent=write.absent):
-        print_for(waiting, f"taskgraph: {why}")
+        print_for(waiting, notice(why))

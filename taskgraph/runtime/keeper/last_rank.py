@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from taskgraph.backends.process_handle import ProcessExit
 from taskgraph.backends.processes import Process, alive, kill, open_stderr, print_for
+from taskgraph.notices import notice
 from taskgraph.protocol.relaunch import ENDING
 from taskgraph.runtime.host.roster import RosterEntry
 
@@ -48,7 +49,7 @@ class LastRank:
         """End the launcher, and print the reason on its standard error. Hold it until this process ends."""
         log.warning("ending the launcher: %s", why)
         self._is_ending = True
-        print_for(self._launcher, f"taskgraph: {why}")
+        print_for(self._launcher, notice(why))
         kill(self._launcher, signal.SIGTERM)
 
     def release(self) -> None:

@@ -11,6 +11,8 @@ from contextlib import closing
 from pathlib import Path
 from types import ModuleType
 
+from taskgraph.notices import say
+
 _ANSWER_S = 60.0
 
 
@@ -28,7 +30,7 @@ def main(port: str, secret: str, uid: str, address: str, *command: str) -> int:
     except OSError as error:
         problem = str(error)
     if problem:
-        print(f"taskgraph: the pod at {address} has started no daemon: {problem}", file=sys.stderr)
+        say(f"the pod at {address} has started no daemon: {problem}")
     return 255 if problem else 0
 
 

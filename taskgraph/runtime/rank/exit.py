@@ -22,6 +22,7 @@ from taskgraph.backends.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.backends.processes import Process, open_pidfd
 from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
+from taskgraph.notices import say
 from taskgraph.protocol.ending import status_for_launcher
 from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.roster import read_roster
@@ -153,7 +154,7 @@ class _Exit:
             cause = (
                 "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
             )
-            print(f"taskgraph: rank {rank_in(os.environ)} has failed before the job began: {cause}", file=sys.stderr)
+            say(f"rank {rank_in(os.environ)} has failed before the job began: {cause}")
         self.without_mpi = True
 
     def leave(self) -> None:

@@ -11,6 +11,7 @@ from functools import cache
 from types import TracebackType
 
 from taskgraph.errors import UsageError
+from taskgraph.notices import notice
 from taskgraph.runtime.rank.error_ending import users_traceback
 
 
@@ -29,7 +30,7 @@ def _print(kind: type[BaseException], error: BaseException, frames: TracebackTyp
     if not isinstance(error, UsageError):
         sys.__excepthook__(kind, error, frames)
         return
-    text = users_traceback(error) or f"taskgraph: {error}\n"  # first: the launcher may kill all once the others exit
+    text = users_traceback(error) or notice(f"{error}\n")  # first: the launcher may kill all once the others exit
     if is_first_to_print(error):
         sys.stderr.write(text)  # in one piece, among those of others
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from taskgraph.backends.launcher import detect, launchers, rank_in
 from taskgraph.backends.processes import Process, children, environment_of
+from taskgraph.notices import say
 from taskgraph.record.words import several
 from taskgraph.runtime.host.start_cleanup import starting_ranks
 from taskgraph.runtime.host.user_directory import shared_memory
@@ -69,4 +70,4 @@ def _warning(waiting: Process) -> str | None:
 
 
 if __name__ == "__main__" and (_rank := Process.of(int(sys.argv[1]))) and (_text := _warning(_rank)):
-    print(f"taskgraph: {_text}", file=sys.stderr, flush=True)
+    say(_text)

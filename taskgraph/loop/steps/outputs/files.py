@@ -17,7 +17,6 @@ from taskgraph.backends.checkpoint_place import locate
 from taskgraph.backends.mpi_finalize import is_job_running
 from taskgraph.backends.preload import LIBRARY
 from taskgraph.config import Config, from_environment
-from taskgraph.console.log import say
 from taskgraph.errors import UsageError
 from taskgraph.loop.state.gaps import Gap, note_gap
 from taskgraph.loop.state.origin import own_work
@@ -36,6 +35,7 @@ from taskgraph.loop.steps.outputs.scope import scope
 from taskgraph.loop.steps.outputs.syncing import Syncer
 from taskgraph.loop.steps.outputs.way_back import UndoOutcome
 from taskgraph.loop.steps.outputs.written_files import Contents, WrittenFiles
+from taskgraph.notices import say
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]

@@ -9,7 +9,6 @@ from contextlib import suppress
 
 from taskgraph.backends.checkpoint_store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.console.log import say
 from taskgraph.errors import CheckpointError
 from taskgraph.loop.steps.outputs import claims, reasons
 from taskgraph.loop.steps.outputs.journal import FileJournal
@@ -17,6 +16,7 @@ from taskgraph.loop.steps.outputs.recorder import FileRecorder
 from taskgraph.loop.steps.outputs.records import LOOP, Change, Progress
 from taskgraph.loop.steps.outputs.report import FileReport, shown
 from taskgraph.loop.steps.outputs.trimming import Trimmer
+from taskgraph.notices import say
 from taskgraph.runtime.checkpoints.same_name import numbered
 
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from taskgraph.console.log import say
 from taskgraph.loop.steps.outputs import reasons
 from taskgraph.loop.steps.outputs.journal import FileJournal
 from taskgraph.loop.steps.outputs.plan import UndoPlan
+from taskgraph.notices import say
 
 _SHOWN = 5
 
