@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 from taskgraph.errors import UsageError
+from taskgraph.program_needs import OF_STEPS, ProgramNeeds, needs_of
 from taskgraph.spelling import read_duration, read_switch
 
 Placement = Literal["buddy", "dedicated", "steps"]
@@ -327,7 +328,12 @@ class Config:
     @property
     def uses_steps(self) -> bool:
         """Whether this is the job of `taskgraph.steps` or `taskgraph.protect`."""
-        return self.placement == "steps"
+        return self.needs == OF_STEPS
+
+    @property
+    def needs(self) -> ProgramNeeds:
+        """What the program of this job needs of the engine."""
+        return needs_of(self.placement)
 
     @property
     def check_plan(self) -> CheckPlan | None:

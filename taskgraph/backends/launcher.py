@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from taskgraph.backends.processes import Process, ancestors, children, name
 from taskgraph.config import from_environment
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
 
 log = logging.getLogger(__name__)
 
@@ -193,14 +194,16 @@ def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
         )
 
 
-def warn_of_mortality(ranks: int, environ: Mapping[str, str], argv: Sequence[str], *, uses_steps: bool = False) -> None:
+def warn_of_mortality(
+    ranks: int, environ: Mapping[str, str], argv: Sequence[str], needs: ProgramNeeds = OF_TASKS
+) -> None:
     """Log a warning if the death of one rank ends the job.
 
     There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
     """
     if ranks == 1 or from_environment("supervised", environ):
         return
-    if uses_steps:
+    if not needs.recovers_in_place:
         command = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
         log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", command)
     elif not survives(environ):

@@ -13,7 +13,7 @@ that must be absent. So any sidecar may write, and the first write counts. The r
 7. A sidecar that has slept, or whose own host is silent, reports no host as silent until one lease has passed. All
    hosts may have slept together.
 8. A keeper reports no host as silent while all ranks of its own host are stopped. The whole job may be stopped.
-9. A job with the placement ``steps`` has no next generation. A host ends it in place of publishing.
+9. A job that does not recover in place has no next generation. A host ends it in place of publishing.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from typing import TypeAlias
 
 from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
+from taskgraph.program_needs import needs_of
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -334,7 +335,7 @@ class Failover:
         self._deciders = deciders
         self._sidecar_id = sidecar_id
         self._backups = backups
-        self._placement = placement
+        self._placement, self._recovers_in_place = placement, needs_of(placement).recovers_in_place
         self._lease_s = lease_s
         self._decisions: dict[Generation, Decision] = {}
         self._newest: Decision | None = None
@@ -382,7 +383,7 @@ class Failover:
     @property
     def decides(self) -> bool:
         """Whether this sidecar needs the inventories. Others move up as those ahead of them die."""
-        is_near = self._placement != "steps" and self._sidecar_id.host in islice(self._live_hosts, self._deciders)
+        is_near = self._recovers_in_place and self._sidecar_id.host in islice(self._live_hosts, self._deciders)
         return is_near and self._position() < self._deciders
 
     def has_tombstone(self, rank: Rank) -> bool:
@@ -605,7 +606,7 @@ class Failover:
             self._stagger(DelayedWork(WorkKind.END_JOB, generation), self._position_without_hosts(), actions)
 
     def _schedule_publishing(self, generation: Generation, actions: list[FailoverAction]) -> None:
-        if self._placement == "steps":
+        if not self._recovers_in_place:
             position = self._position()
         else:
             position = self._position_on_host() * (1 if self.decides else _BLIND_STAGGERS)
@@ -620,7 +621,7 @@ class Failover:
             return (Transact(_end_job(over.generation, Ending(status=over.status))),)
         if not self._live_hosts:
             return (Transact(_end_job(self._newest.generation, self._no_rank_left())),)
-        if self._placement == "steps":  # the other ranks would wait for the dead one within the program's libraries
+        if not self._recovers_in_place:  # the other ranks would wait for the dead one within the program's libraries
             why = next(iter(self._dead.values())).what_happened()
             return (Transact(_end_job(self._newest.generation, Ending(status=1, message=why, lost=True))),)
         inventory = HostInventory(self._sidecar_id.host, state.snapshots, state.commit_point, state.entered)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from taskgraph.ids import Host
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.lost_time import Ledger
 
@@ -60,8 +61,8 @@ class Pulse:
         The number of live ranks, and their hosts.
     ranks_per_worker
         For how many ranks there is one that runs tasks: more than 1 with dedicated backups.
-    uses_steps
-        Whether the job needs one rank for each task.
+    needs
+        What its program needs.
     has_copies
         Whether each task has a backup on another host.
     expects_end
@@ -76,7 +77,7 @@ class Pulse:
     hosts: list[Host]
     ledger: Ledger
     ranks_per_worker: int = 1
-    uses_steps: bool = False
+    needs: ProgramNeeds = OF_TASKS
     has_copies: bool = False
     expects_end: bool = False
 

@@ -4,6 +4,9 @@
 2. If that boundary does not come at once, the job first writes the one before. Its time may run out at any moment.
 3. At the deadline it ends with what it has written.
 4. A job that has no state yet goes on until it has. Only a second signal ends it.
+5. If the checkpoint cannot be written, the job goes on and tries again. A second signal then ends it without one.
+
+`Stop` decides all of that, for a job in one process and for the root of a larger one. They only carry it out.
 """
 
 from __future__ import annotations
@@ -11,9 +14,11 @@ from __future__ import annotations
 import math
 import signal
 from collections.abc import Callable
-from typing import TypeAlias
+from enum import Enum, auto
+from typing import NamedTuple, TypeAlias
 
 from taskgraph.ids import Epoch
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import StopRequested
@@ -43,6 +48,35 @@ def wait_after(number: int, left_s: float = math.inf) -> float:
     return min(math.inf if number == signal.SIGUSR1 else TERM_S, max(left_s, 0) / 2)
 
 
+class StopAction(Enum):
+    """What a job does next that was asked to stop."""
+
+    WRITE = auto()
+    """Write a checkpoint of the boundary, and ask again."""
+    GO_ON = auto()
+    """Let the program pass the boundary, since it has no state there."""
+    WAIT = auto()
+    """Wait for the next boundary."""
+    END = auto()
+
+
+class StopOrder(NamedTuple):
+    """An action, with the ending of the job if it is to end, and with what to tell the user if anything is new."""
+
+    action: StopAction
+    ending: Ending | None = None
+    news: str | None = None
+
+
+Amend: TypeAlias = Callable[[Ending, Epoch], Ending]
+"""Returns the ending of a job that stops early, given the usual one and the boundary of its checkpoint."""
+
+
+def as_it_is(ending: Ending, boundary: Epoch) -> Ending:
+    """Amend nothing."""
+    return ending
+
+
 class Stop:
     """A job that was asked to stop early.
 
@@ -54,6 +88,8 @@ class Stop:
         The time, in seconds.
     timeout_s
         The option ``stop_timeout_s``.
+    amend
+        Has the last word on the ending of a job that has its checkpoint.
 
     Attributes
     ----------
@@ -65,34 +101,56 @@ class Stop:
         Whether a checkpoint could not be written since the request.
     """
 
-    def __init__(self, request: StopRequested, now: float, timeout_s: float, locate: Locate) -> None:
-        self._request = request
-        self._locate = locate
+    def __init__(
+        self,
+        request: StopRequested,
+        now: float,
+        timeout_s: float,
+        locate: Locate,
+        amend: Amend = as_it_is,
+        needs: ProgramNeeds = OF_TASKS,
+    ) -> None:
+        self._request, self._locate, self._amend, self._needs = request, locate, amend, needs
         self._heard: set[StopRequested] = set()
         self._said: set[bool] = set()
         self.deadline = now + timeout_s
         self.is_repeated = self.has_failed = False
-        self.hear(request, now)
+        self.hear(request, now, None)
 
-    def hear(self, request: StopRequested, now: float) -> bool:
-        """Take in a request. Return False if it is known already: etcd may repeat it."""
-        if request in self._heard:
-            return False
+    def hear(self, request: StopRequested, now: float, newest: Name | None) -> Ending | None:
+        """Take in a request, given the newest checkpoint. Return the ending of the job if it ends at once."""
+        if request in self._heard:  # etcd may repeat it
+            return None
         self._heard.add(request)
         self.is_repeated |= request.count > 1
         self.deadline = min(self.deadline, now if self.is_repeated else now + request.wait_s)
-        return True
+        return self.ending_without_checkpoint(request.why, newest) if self.has_failed else None
 
-    def has_state(self, boundary: Epoch) -> bool:
-        """Return True if a checkpoint of a boundary would save any work."""
-        return self._locate(boundary) is not None
+    def decide(self, boundary: Epoch, newest: Name | None, now: float, *, is_there: bool) -> StopOrder:
+        """Return what to do, given the last boundary and the newest checkpoint.
 
-    def news(self, newest: Name | None, now: float, *, uses_steps: bool = False) -> str | None:
+        Parameters
+        ----------
+        is_there
+            Whether the program waits at that boundary. If not, it is in the epoch behind it.
+        """
+        if self._locate(boundary) is None:
+            if self.is_repeated:
+                ending = Ending(status=1, message="the job was told to end again, and has no state to save")
+                return StopOrder(StopAction.END, ending)
+            return StopOrder(StopAction.GO_ON, news=None if is_there else self._news(None, now))
+        if newest is None or newest.boundary < boundary:
+            return StopOrder(StopAction.WRITE)
+        if is_there or now >= self.deadline:
+            return StopOrder(StopAction.END, self.ending(newest))
+        return StopOrder(StopAction.WAIT, news=self._news(newest, now))
+
+    def _news(self, newest: Name | None, now: float) -> str | None:
         """Say why the job has not stopped yet, given its checkpoint. Return None if this has been said."""
         if (newest is None) in self._said:
             return None
         self._said.add(newest is None)
-        if newest is None and uses_steps:
+        if newest is None and self._needs.calls_engine:
             return (
                 f"{self._told}, but its loop over tg.steps has not saved a state yet. It stops as soon as it has one; "
                 "another signal ends it now"
@@ -109,7 +167,8 @@ class Stop:
 
     def ending(self, checkpoint: Name) -> Ending:
         """Return the ending of the job, which has this checkpoint."""
-        return Ending(status=STOPPED_EARLY, message=f"{self._told}; {_saved(checkpoint, self._locate)}")
+        usual = Ending(status=STOPPED_EARLY, message=f"{self._told}; {_saved(checkpoint, self._locate)}")
+        return self._amend(usual, checkpoint.boundary)
 
     def ending_without_checkpoint(self, why: str, newest: Name | None) -> Ending:
         """Return the ending of the job after a second request, if its last state cannot be written."""
@@ -119,10 +178,6 @@ class Stop:
             f"{resumes}"
         )
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
-
-    def ending_without_state(self) -> Ending:
-        """Return the ending of the job after a second request, if it has no state."""
-        return Ending(status=1, message="the job was told to end again, and has no state to save")
 
     @property
     def _told(self) -> str:

@@ -127,7 +127,7 @@ def _checkpoints(
 ) -> SingleProcessCheckpoints:
     config, run = definition.config, resume_point.run
     catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
-    plan = None if config.uses_steps else config.check_plan  # such a program records itself
+    plan = None if config.needs.calls_engine else config.check_plan
     if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
         return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
     return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from taskgraph.backends.launcher import survivable_command, survives, warn_of_mortality
+from taskgraph.program_needs import OF_STEPS
 
 ULFM = {"OMPI_MCA_mpi_ft_enable": "1", "OMPI_COMM_WORLD_RANK": "0"}
 
@@ -41,5 +42,5 @@ def test_the_warning_comes_where_it_is_true(caplog, ranks, environ, words):
 
 
 def test_a_program_with_steps_is_sent_to_taskgraph_run_also_under_ulfm(caplog):
-    warn_of_mortality(4, ULFM, ["python", "d.py", "a b"], uses_steps=True)
+    warn_of_mortality(4, ULFM, ["python", "d.py", "a b"], OF_STEPS)
     assert caplog.text.endswith("start it with: taskgraph run -n 4 d.py 'a b'\n")

@@ -152,7 +152,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
 
 def _start_finished_job(store: CheckpointStore, config: Config) -> None:
     """Warn, or raise `UsageError`, because a job with ``resume="idempotent"`` has finished, and is about to start."""
-    if config.uses_steps:  # its program would have ended by now, had it found the final state
+    if config.needs.calls_engine:  # its program would have ended by now, had it found the final state
         raise UsageError(
             f"job {config.name!r} has finished, but {store.url} has no checkpoint of it that can be read. "
             "resume='idempotent' keeps its results: give this job another name=, or replace it by resume='auto'"

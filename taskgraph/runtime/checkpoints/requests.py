@@ -3,18 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from taskgraph.ids import Epoch
-from taskgraph.protocol.ending import Ending
-
-Amend: TypeAlias = Callable[[Ending, Epoch], Ending]
-"""Returns the ending of a job that stops early, given the usual one and the boundary of its checkpoint."""
-
-
-def as_it_is(ending: Ending, boundary: Epoch) -> Ending:
-    """Amend nothing."""
-    return ending
+from taskgraph.protocol.stopping import Amend
 
 
 class Requests(Protocol):

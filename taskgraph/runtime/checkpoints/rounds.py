@@ -26,10 +26,9 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested, StopRequested
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint
-from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at
+from taskgraph.protocol.stopping import PATIENCE_S, Amend, Locate, Stop, StopAction, as_it_is, epoch_at
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
 from taskgraph.runtime.checkpoints.gate import Gate
-from taskgraph.runtime.checkpoints.requests import Amend, as_it_is
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S, CheckpointSchedule
 
 log = logging.getLogger(__name__)
@@ -144,10 +143,14 @@ class CheckpointRounds:
                 self._shut_gate()
         elif self._stop is None:
             log.info("rank=%d was told to end the job: %s", report.rank, report.why)
-            self._stop = Stop(report, self._clock(), self._config.stop_timeout_s, self.locate)
+            config = self._config
+            self._stop = Stop(report, self._clock(), config.stop_timeout_s, self.locate, self._amend, config.needs)
             self._shut_gate()
-        elif self._stop.hear(report, self._clock()) and self._stop.has_failed:
-            self.ask_end(self._stop.ending_without_checkpoint(report.why, self._catalog.newest))
+        elif (ending := self._stop.hear(report, self._clock(), self._catalog.newest)) is not None:
+            self.ask_end(ending)
+
+    def _amend(self, ending: Ending, boundary: Epoch) -> Ending:
+        return self.amend(ending, boundary)  # a signal may come before the program has set it
 
     def hurry(self) -> None:
         """Write a checkpoint of the next boundary, whatever the schedule says."""
@@ -267,20 +270,16 @@ class CheckpointRounds:
             boundary = self.gate.last
         if boundary is None:
             return POLL_S
-        newest = self._catalog.newest
-        if not stop.has_state(boundary):
-            self.gate.let_pass(boundary)
-            newest, ending = None, stop.ending_without_state() if stop.is_repeated else None
-        elif newest is None or newest.boundary < boundary:
+        order = stop.decide(boundary, self._catalog.newest, now, is_there=waiting is not None)
+        if order.action is StopAction.WRITE:
             return self._want_at_once(boundary)
-        else:
-            is_over = waiting is not None or now >= stop.deadline
-            ending = self.amend(stop.ending(newest), newest.boundary) if is_over else None
-        if ending is not None:
-            self.ask_end(ending)
+        if order.action is StopAction.GO_ON:
+            self.gate.let_pass(boundary)
+        if order.news is not None:
+            log.warning("%s", order.news)
+        if order.ending is not None:
+            self.ask_end(order.ending)
             self.schedule.due = math.inf
-        elif waiting is None and (news := stop.news(newest, now, uses_steps=self._config.uses_steps)):
-            log.warning("%s", news)
         return POLL_S
 
     def _look(self, wanted: CheckpointWanted, history: History, commit_point: CommitPoint, now: float) -> float:

@@ -32,9 +32,17 @@ from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.etcd_keys import StopRequested
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.pacing import Pace
-from taskgraph.protocol.stopping import PATIENCE_S, Locate, Stop, epoch_at, saved_before_error, wait_after
+from taskgraph.protocol.stopping import (
+    PATIENCE_S,
+    Amend,
+    Locate,
+    Stop,
+    as_it_is,
+    epoch_at,
+    saved_before_error,
+    wait_after,
+)
 from taskgraph.runtime.checkpoints.catalog import CheckpointCatalog
-from taskgraph.runtime.checkpoints.requests import Amend, as_it_is
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
 from taskgraph.runtime.checkpoints.stop_signals import StopSignals
 from taskgraph.runtime.state.replicas import Replica, Replicas
@@ -126,18 +134,19 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def stop(self, why: str) -> None:
         """See `Requests`. Raises JobEnded."""
-        stop = Stop(StopRequested(0, why), self._clock(), 0.0, self._locate)
+        stop = self._begin_stop(StopRequested(0, why))
         with self._at_boundary:
             self._closed.set()
             newest = self._catalog.newest if self._write_recent() else None
-        raise JobEnded(
-            self._stopped(stop, newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest)
-        )
+        raise JobEnded(stop.ending(newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest))
 
     # ---- stopping early ----
 
-    def _stopped(self, stop: Stop, checkpoint: Name) -> Ending:
-        return self._amend(stop.ending(checkpoint), checkpoint.boundary)
+    def _begin_stop(self, request: StopRequested) -> Stop:
+        def amend(ending: Ending, boundary: Epoch) -> Ending:
+            return self._amend(ending, boundary)  # a signal may come before the program has set it
+
+        return Stop(request, self._clock(), self._config.stop_timeout_s, self._locate, amend, self._config.needs)
 
     def _on_signal(self, number: signal.Signals) -> None:
         """Request a checkpoint of the next boundary, and the end of the job.
@@ -158,11 +167,11 @@ class SingleProcessCheckpoints(NoSnapshots):
         request = StopRequested(0, f"it got {number.name}", self._num_signals, wait_after(number))
         self._schedule.due = 0.0
         if self._stop is None:
-            self._stop = Stop(request, self._clock(), self._config.stop_timeout_s, self._locate)
+            self._stop = self._begin_stop(request)
             self._watcher = threading.Thread(target=self._watch, args=(self._stop, number), daemon=True)
             self._watcher.start()
-        elif self._stop.hear(request, self._clock()) and self._stop.has_failed:
-            self._forced = self._stop.ending_without_checkpoint(request.why, self._catalog.newest)
+        else:
+            self._forced = self._stop.hear(request, self._clock(), self._catalog.newest) or self._forced
 
     def _watch(self, stop: Stop, number: signal.Signals) -> None:
         """Stop a job whose next boundary takes long."""
@@ -179,16 +188,15 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Write the recent copy. Return the ending of the job if it must not wait for its next boundary any more."""
         if stop.has_failed or self._last is not None:
             return None
-        if not stop.has_state(self._boundary):
-            ending = stop.ending_without_state() if stop.is_repeated else None
-        elif not self._write_recent() or self._catalog.newest is None:
+        # Not each boundary has a copy. So the newest checkpoint, which has the recent one, stands for the last.
+        if self._locate(self._boundary) is not None and not self._write_recent():
             return None
-        else:
-            ending = self._stopped(stop, self._catalog.newest) if self._clock() >= stop.deadline else None
-        uses_steps = self._config.uses_steps
-        if ending is None and (news := stop.news(self._catalog.newest, self._clock(), uses_steps=uses_steps)):
-            log.warning("%s", news)
-        return ending
+        newest = self._catalog.newest
+        boundary = self._boundary if newest is None or self._locate(self._boundary) is None else newest.boundary
+        order = stop.decide(boundary, newest, self._clock(), is_there=False)
+        if order.news is not None:
+            log.warning("%s", order.news)
+        return order.ending
 
     @property
     def is_stopping(self) -> bool:
@@ -200,7 +208,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         newest = self._catalog.newest
         if self._forced is not None or self._stop is None or newest is None or newest.boundary < boundary:
             return self._forced
-        return self._stopped(self._stop, newest)
+        return self._stop.ending(newest)
 
     # ---- for the worker ----
 

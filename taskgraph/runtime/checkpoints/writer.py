@@ -35,9 +35,8 @@ from taskgraph.protocol.etcd_keys import (
     StopRequested,
 )
 from taskgraph.protocol.history import History
-from taskgraph.protocol.stopping import saved_before_error, wait_after
+from taskgraph.protocol.stopping import Amend, saved_before_error, wait_after
 from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
-from taskgraph.runtime.checkpoints.requests import Amend
 from taskgraph.runtime.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
 from taskgraph.runtime.checkpoints.schedule import END_S, JOIN_S
 from taskgraph.runtime.checkpoints.stop_signals import StopSignals

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from taskgraph.backends.processes import Process
 from taskgraph.config import Config, Placement
 from taskgraph.ids import Host, Rank
+from taskgraph.program_needs import ProgramNeeds, needs_of
 from taskgraph.protocol import typed_json
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 
@@ -84,6 +85,11 @@ class KeeperSpec:
     def attempt(self) -> SupervisedAttempt | None:
         """The attempt of a supervised run. None: no supervisor launches this job again."""
         return SupervisedAttempt.of(self.supervised)
+
+    @property
+    def needs(self) -> ProgramNeeds:
+        """What the program of the job needs."""
+        return needs_of(self.placement)
 
     def encode(self) -> str:
         """Return the configuration as JSON."""

@@ -262,7 +262,7 @@ class Keeper:
     def _grace_s(self) -> float:
         if self._ending is not None and self._ending.is_asked_for:  # at a pause a rank may still write its snapshots
             return self._spec.abort_grace_s if self._ending.epoch is not None else min(self._spec.abort_grace_s, 1.0)
-        if self._spec.placement != "steps" or self._ending is None:
+        if self._spec.needs.recovers_in_place or self._ending is None:
             return self._spec.abort_grace_s
         is_supervised = self._spec.supervised is not None
         return keeper_phases.grace_of_steps_s(self._ending, self._spec.abort_grace_s, is_supervised=is_supervised)
@@ -344,7 +344,7 @@ class Keeper:
             sidecar_id,
             on_end=partial(self._on_end, failover=failover),
             rank_status=self._rank_status,
-            periodic=[lease, *departures * (self._spec.placement == "steps")],
+            periodic=[lease, *departures] if self._spec.needs.has_own_messages else [lease],
             recovery=recovery,
             on_bug=lambda error: os._exit(1),  # a rank restarts the keeper
             patience=Patience(own=self._spec.etcd != "none", lost_after_s=self._spec.etcd_lost_after_s),
@@ -370,7 +370,7 @@ class Keeper:
             self._spec.attempt.failed_on(HostFailure(failover.newest.host_of[ending.rank], ending.message, True))
         if self._spec.attempt is not None and ending.is_asked_for and ending.epoch is not None:
             self._spec.attempt.paused()
-        elif self._spec.attempt is not None and ending.lost and self._spec.placement == "steps":
+        elif self._spec.attempt is not None and ending.lost and not self._spec.needs.recovers_in_place:
             self._spec.attempt.lost(ending.describe())
         self._ended_at, self._ending = time.monotonic(), ending
         if self._relay is not None:

@@ -131,7 +131,7 @@ class Account:
             hosts=list(decision.ranks_of),
             ledger=self.ledger,
             ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
-            uses_steps=config.uses_steps,
+            needs=config.needs,
             has_copies=self._has_copies,
             expects_end=not survives(os.environ) and time.monotonic() < self._recovered_at + _END_S,
         )

@@ -100,14 +100,14 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         return exit_without_mpi(refusal.status)
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
-        with naming_late_ranks() if definition.config.uses_steps else nullcontext():
+        with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
             communicator = open_communicator(is_first=job == 0)
         note_job()
         waiting.append(communicator)
         try:
             site = meet(communicator, definition.config, attempt, job)
             if site.rank == ROOT:
-                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, uses_steps=definition.config.uses_steps)
+                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs)
                 _warn_of_slow_network(site)
             if (compare := definition.compare) is not None:
                 together(communicator, partial(compare, communicator))
@@ -324,8 +324,8 @@ def _work(
     definition: JobDefinition,
 ) -> int:
     """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
-    uses_steps = definition.config.uses_steps  # its program has ended with the job
-    returns_result = definition.returns_result and not uses_steps
+    has_program_ended = definition.config.needs.calls_engine
+    returns_result = definition.returns_result and not has_program_ended
     try:
         ending = Ending(status=worker.run())
     except JobEnded as ended:
@@ -339,7 +339,7 @@ def _work(
     trace.reached("end", ending)
     survived = bool(failures_before(worker.generation)) or background.has_lost
     if not ending.lost:
-        has_result = not uses_steps and (not returns_result or background.has_result)
+        has_result = not has_program_ended and (not returns_result or background.has_result)
         _record_end(ending, site, directory, survived=survived, has_result=has_result)
     if ending.message or survived:
         return exit_without_mpi(ending.status)

@@ -150,7 +150,7 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
 
 
 def _for_rescue(config: Config) -> dict[str, object]:
-    if config.checkpoint is None or not config.uses_steps:
+    if config.checkpoint is None or config.needs.recovers_in_place:
         return {}
     place = locate(config.checkpoint, os.environ)
     names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s"

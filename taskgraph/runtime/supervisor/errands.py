@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from taskgraph.backends.processes import blocked, tied
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
+from taskgraph.program_needs import OF_STEPS
 from taskgraph.protocol.relaunch import HostFailure
 from taskgraph.protocol.strength import Plan
 from taskgraph.runtime.host.early_failures import take_failures
@@ -62,7 +63,7 @@ def _send(errand: str, launch: Launch, plan: Plan, attempt: SupervisedAttempt) -
     slots = launch.hosts_now(())
     answering = Plan({host: ranks for host, ranks in plan.ranks_of.items() if host in slots}, slots)
     program = [sys.executable, "-P", "-m", __name__, errand, attempt.encode()]
-    line = tied(launch.command(answering, is_again=True, uses_steps=True, errand=program).line)
+    line = tied(launch.command(answering, is_again=True, needs=OF_STEPS, errand=program).line)
     environ = {**launch.environ, "TASKGRAPH_SUPERVISED": "", "SLURM_OVERLAP": "1"}
     with blocked(signal.SIGTERM), blocked(signal.SIGINT):
         launcher = subprocess.Popen(

@@ -21,6 +21,7 @@ from taskgraph.backends.network import fast_devices, forced_transport, lost_to_u
 from taskgraph.backends.preload import preloading
 from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.errors import UsageError
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
 from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 
@@ -188,7 +189,7 @@ class Launch:
             The hosts that have live ranks.
         """
         alive = [host for host, names in same_hosts(before.ranks_of, running).items() if names]
-        can_grow = self.ranks is None and pulse is not None and not needs_all and not pulse.uses_steps
+        can_grow = self.ranks is None and pulse is not None and not needs_all and pulse.needs.recovers_in_place
         most = pulse.tasks * pulse.ranks_per_worker if pulse is not None and can_grow else 0
         slots = self.hosts_now(alive)
         counts = {host: sum(deaths[one] for one in names) for host, names in same_hosts(slots, deaths).items()}
@@ -283,7 +284,7 @@ class Launch:
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
 
     def command(
-        self, plan: Plan, *, is_again: bool = False, uses_steps: bool = False, errand: Sequence[str] = ()
+        self, plan: Plan, *, is_again: bool = False, needs: ProgramNeeds = OF_TASKS, errand: Sequence[str] = ()
     ) -> Command:
         """Return the command that starts an attempt.
 
@@ -291,8 +292,8 @@ class Launch:
         ----------
         is_again
             Whether there was another attempt before.
-        uses_steps
-            Whether the program is known to use `taskgraph.steps`. ULFM saves nothing then, and its ranks would wait
+        needs
+            What the program is known to need. Unless it recovers in place ULFM saves nothing, and its ranks would wait
             for one that dies before it reaches the loop.
         errand
             A program to start in place of the user's.
@@ -330,6 +331,7 @@ class Launch:
             srun, cpus_per_rank = slurm.find_srun(self.environ), self._cpus_per_rank(allocation, plan)
             line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)
             return Command(line, False, where.is_crowded)
-        ulfm = not (uses_steps or (self.torch and not self.ulfm) or self.without_ulfm)  # no process group survives
+        has_process_group = self.torch and not self.ulfm  # that survives no death
+        ulfm = needs.recovers_in_place and not (has_process_group or self.without_ulfm)
         line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
         return Command(line, keeps_children(where, options, environ), where.is_crowded)

@@ -101,7 +101,7 @@ class Replacement:
         self._say("; ".join(filter(None, [changes(running.plan, plan), starts])))
         job = running.attempt.latest_job()
         # With tg.steps, and before a second job, the program does real work until it reaches the place to wait.
-        if not pulse.uses_steps and job.job == 0 and _has_memory_for(running):
+        if not pulse.needs.calls_engine and job.job == 0 and _has_memory_for(running):
             attempt = running.attempt.next()
             attempt.hold()
             self.successor = Running(attempt, plan, self._launch.command(plan, is_again=True), self._launch.environ)
@@ -116,7 +116,7 @@ class Replacement:
                 attempt.first_ranks,
                 pulse,
                 attempt.deaths_by_host(),
-                needs_all=pulse.uses_steps,
+                needs_all=not pulse.needs.recovers_in_place,
                 running=pulse.hosts,
             )
 

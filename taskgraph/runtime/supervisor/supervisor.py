@@ -17,6 +17,7 @@ from types import FrameType
 
 from taskgraph.backends.hosts import Orchestrator
 from taskgraph.errors import TaskgraphError
+from taskgraph.program_needs import OF_STEPS, OF_TASKS
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.protocol.strength import Plan, changes
@@ -174,7 +175,8 @@ class Supervisor:
             self._say(
                 f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs, and are slower"
             )
-        command = self._launch.command(plan, is_again=attempt.number > 0, uses_steps=attempt.has_state)
+        needs = OF_STEPS if attempt.has_state else OF_TASKS
+        command = self._launch.command(plan, is_again=attempt.number > 0, needs=needs)
         return Running(attempt, plan, command, self._launch.environ)
 
     def _plan(self, attempt: Attempt) -> Plan:
