@@ -13,10 +13,10 @@ from pathlib import Path
 
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
+from taskgraph.testing.printed import without_launcher
 from taskgraph.testing.spmd import RunningJob
 
 LIMIT_S = 150.0
-_OF_HYDRA = r"(?s)\n=+\n=   BAD TERMINATION.*?debugging suggestions\n"  # MPICH's launcher prints this after a death
 
 # Each step has a boundary, so that a test knows where its script goes on. With PACED it has those that a user gets.
 HEAD = """\
@@ -81,7 +81,7 @@ def run(script, *arguments, **options):
     """Run a script to its end. It must leave nothing behind."""
     with start(script, *arguments, **options) as job:
         done = job.finish(LIMIT_S)
-    return dataclasses.replace(done, stdout=re.sub(_OF_HYDRA, "", done.stdout))
+    return dataclasses.replace(done, stdout=without_launcher(done.stdout))
 
 
 def stopped_and_resumed(script, edit=None, *, env=None, then=None, status=0, **options):

@@ -19,12 +19,9 @@ class _Services(Protocol):
 
 @disjoint_base
 class Placeholder:
-    """Travels along the tree of a collective in place of a long value, which takes another way."""
-
     def __init__(self, form: Any = None) -> None: ...
     @property
-    def form(self) -> Any:
-        """Shape and dtype of an array, or None."""
+    def form(self) -> Any: ...
 
 class NativeRequest:
     """A send or receive that may not be complete. It may stay open from one step to the next."""

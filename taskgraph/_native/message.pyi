@@ -6,5 +6,4 @@ __pyx_capi__: dict[str, object]
 eager_bytes: int
 """A message up to this size, header included, is sent in one piece; a longer one as header, then payload. In bytes."""
 
-def pool_state() -> tuple[int, int, int]:
-    """Return the bytes used by arrays, the idle bytes in the pool, and the most bytes ever used at once."""
+def pool_state() -> tuple[int, int, int]: ...

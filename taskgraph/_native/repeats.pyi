@@ -10,8 +10,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.program.context import Context
 from taskgraph.program.task import Task
 
-class QuickContext(Context):
-    """The `Context` that tasks get. It requires the channels and processors of `taskgraph._native.channel`."""
+class QuickContext(Context): ...
 
 def compose(
     runner: EpochRunner, epoch: Epoch, tasks: list[Task], contexts: list[Context], way: Callable[[TaskId], Port | None]

@@ -64,6 +64,11 @@ class Launcher:
         """True if a job can continue when one of its ranks dies."""
         return self.mpi.name == "Open MPI" and int(self.mpi.version.split(".")[0]) >= 5
 
+    def line_start(self, *, ulfm: bool) -> list[str]:
+        """Return the words with which each command begins. With `ulfm`, the job goes on when a rank dies."""
+        is_root = self.mpi.name == "Open MPI" and os.geteuid() == 0
+        return [self.path, *(["--allow-run-as-root"] if is_root else []), *(["--with-ft", "ulfm"] if ulfm else [])]
+
 
 def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:
     """Return a launcher of this MPI: one in the directory of this Python, else one on PATH.
@@ -195,14 +200,11 @@ def launch_line(
     ulfm
         Whether the job shall go on when a rank dies, if the launcher can do that.
     """
-    words = [launcher.path]
+    words = launcher.line_start(ulfm=ulfm and launcher.survives_ranks and "--with-ft" not in options)
     if launcher.mpi.name == "Open MPI":
-        words += ["--allow-run-as-root"] if os.geteuid() == 0 else []
         if not (ulfm and launcher.survives_ranks):  # ranks that make way for a relaunch cannot call MPI_Finalize
             mca, runtime = ("--prtemca", "prte") if launcher.survives_ranks else ("--mca", "orte")
             words += [mca, f"{runtime}_allowed_exit_without_sync", "1"]
-        elif "--with-ft" not in options:
-            words += ["--with-ft", "ulfm"]
         words += _open_mpi(launcher, where, options, environ)
         for variable in _passed_on(environ):
             words += ["-x", variable]

@@ -92,8 +92,8 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
         )
         observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
-    if checkpoints is not None and definition.with_checkpoints is not None:
-        definition.with_checkpoints(checkpoints)
+    if checkpoints is not None and definition.hooks.with_checkpoints is not None:
+        definition.hooks.with_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     if config.rehearse and not definition.returns_result:  # the tasks of loop programs do this themselves
@@ -130,4 +130,6 @@ def _checkpoints(
     plan = None if config.needs.calls_engine else config.check_plan
     if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
         return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
-    return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)
+    return SingleProcessCheckpoints(
+        config, run, catalog, resume_point.decision.boundary, locate=definition.hooks.locate
+    )

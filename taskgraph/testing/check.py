@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
-from taskgraph.runtime.checkpoints.check import Sample
+from taskgraph.runtime.state.samples import Sample
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
 _SHOWN_BYTES = 4000

@@ -10,20 +10,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.notices import PREFIX
 from taskgraph.program.canonical import Leaf, ValueKind, encoded
 from taskgraph.program.objects import Incomparable, leaves_of
+from taskgraph.testing.printed import of_program
 
 _SHOWN = 3
 """How many lines of a difference are shown."""
-
-_FRAMEWORK = re.compile(rf"{PREFIX}|.*fault (not )?injected: ")
-"""Matches lines of taskgraph itself. They are among those of the driver if both go to the same file or logger."""
-_OF_HYDRA = re.compile(
-    r"^=+\n=   BAD TERMINATION OF ONE .*\n(=.*\n)+|^YOUR APPLICATION TERMINATED WITH .*\n(.*\n)Please see the FAQ.*",
-    re.M,
-)
-"""Matches what the launcher of MPICH prints to standard output after a kill."""
 
 
 class Differences(NamedTuple):
@@ -105,7 +97,7 @@ def in_printed(expected: str, found: str, ignore: Sequence[re.Pattern[str]] = ()
 
 def _lines(text: str, ignore: Sequence[re.Pattern[str]]) -> list[str]:
     """Return the driver's own lines, without what `ignore` matches and without empty lines."""
-    lines = [line for line in _OF_HYDRA.sub("", text).split("\n") if not _FRAMEWORK.match(line)]
+    lines = of_program(text).split("\n")
     for pattern in ignore:
         lines = [pattern.sub("", line) for line in lines]
     return [line.rstrip() for line in lines if line.strip()]

@@ -11,15 +11,15 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from taskgraph.notices import PREFIX
 from taskgraph.testing.differences import in_file
+from taskgraph.testing.printed import of_program
 
 MOST_FILES, MOST_BYTES = 20_000, 64 << 20
 
 _NUMBER = re.compile(r"0x[0-9a-f]+|[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|\bnan\b|\binf\b")
 _TIME = re.compile(r"\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+(e-?\d+)? ?([mµun]?s|sec(ond)?s?|min|\w+/s|s/\w+)\b")
-_NO_RESULT = re.compile(rf"^({PREFIX}.*|.*Warning: .*(\n  .*)?|.*\d%\|.*)$", re.MULTILINE)
-"""Our own lines, warnings that each process gives once, with their source, and progress bars."""
+_NO_RESULT = re.compile(r"^(.*Warning: .*(\n  .*)?|.*\d%\|.*)$", re.MULTILINE)
+"""Warnings that each process gives once, with their source, and progress bars."""
 
 Column = tuple[str, int]
 """A line without its numbers, and which of these numbers is meant."""
@@ -27,7 +27,7 @@ Column = tuple[str, int]
 
 def lines_of(text: str) -> list[str]:
     """Return the lines that may be results, without their times."""
-    lines = (line.rpartition("\r")[2] for line in _NO_RESULT.sub("", text).split("\n"))
+    lines = (line.rpartition("\r")[2] for line in _NO_RESULT.sub("", of_program(text)).split("\n"))
     return [_TIME.sub("<time>", line).strip() for line in lines if line.strip()]
 
 

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from taskgraph.backends.mpi_files import lone_sessions
+from taskgraph.backends.mpi_version import Mpi
+from taskgraph.backends.mpirun import Launcher
 from taskgraph.errors import UsageError
 from taskgraph.runtime.supervisor.attempt import Attempt
 from taskgraph.testing import spmd
@@ -226,7 +228,7 @@ def test_lines_of_many_ranks_come_whole(mpirun, monkeypatch):
 
 
 def test_root_is_allowed_only_for_root(monkeypatch):
-    monkeypatch.setattr("taskgraph.testing.mpirun.is_open_mpi", lambda mpirun: True)
+    monkeypatch.setattr("taskgraph.testing.mpirun.launcher", lambda: Launcher("mpirun", Mpi("Open MPI", "5.0.0")))
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     assert "--allow-run-as-root" not in command(2, ["x.py"])
     monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -234,7 +236,7 @@ def test_root_is_allowed_only_for_root(monkeypatch):
 
 
 def test_flags_of_open_mpi_are_for_open_mpi_only(monkeypatch):
-    monkeypatch.setattr("taskgraph.testing.mpirun.is_open_mpi", lambda mpirun: False)
+    monkeypatch.setattr("taskgraph.testing.mpirun.launcher", lambda: Launcher("mpirun", Mpi("MPICH", "4.2")))
     assert not [word for word in command(2, ["x.py"]) if word.startswith("--")]
     with pytest.raises(UsageError, match="ulfm=True needs Open MPI 5"):
         command(2, ["x.py"], ulfm=True)

@@ -35,7 +35,7 @@ from taskgraph.loop.state.origin import is_of_program, own_work
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.protocol.summary import Summary
 from taskgraph.runtime.host.supervised import SupervisedAttempt
-from taskgraph.runtime.state.replicas import Conclude
+from taskgraph.runtime.state.hooks import Conclude
 
 MOST_HASHED = 64 << 20
 """Of a larger file, size and time stand for the content."""

@@ -42,6 +42,7 @@ from taskgraph.protocol.pulse import JobPosition
 from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.state.hooks import ProgramHooks
 from taskgraph.runtime.state.replicas import JobDefinition
 
 log = logging.getLogger(__name__)
@@ -61,8 +62,8 @@ class _LoopJob(BaseJob):
         assert self.private is not None
         compare = partial(keep_differing, self.private)
         resumes = None if self.provenance is None else self.provenance.compare
-        program = replace(super().program(), returns_result=True, compare=compare, resumes=resumes)
-        return replace(program, locate=self._locate, watched=WatchedTasks(self.made))
+        hooks = ProgramHooks(compare=compare, resumes=resumes, locate=self._locate, watched=WatchedTasks(self.made))
+        return replace(super().program(), returns_result=True, hooks=hooks)
 
     def _locate(self, boundary: Epoch) -> str | None:
         """Say which step comes next at a boundary. The first boundary lies before the start of the function."""

@@ -36,7 +36,7 @@ from taskgraph.loop.state.snapshot import Growth
 from taskgraph.loop.state.walk import SharedByTasks, Unkeepable
 from taskgraph.program.garbage import without_collections
 from taskgraph.program.inputs import differences
-from taskgraph.runtime.checkpoints.check import Sample
+from taskgraph.runtime.state.samples import Sample
 
 
 class Looping(Protocol):

@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -21,10 +21,12 @@ from taskgraph.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.program.inputs import ARGUMENTS
 from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.runtime.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.runtime.checkpoints.same_name import numbered
 from taskgraph.runtime.checkpoints.schedule import NEVER_S
 from taskgraph.runtime.host.supervised import SupervisedAttempt
+from taskgraph.runtime.state.hooks import ProgramHooks
 from taskgraph.runtime.state.replicas import JobDefinition
 
 _FIXED = {
@@ -42,7 +44,7 @@ class StepsJob(BaseJob):
     Attributes
     ----------
     hooks
-        The fields of its `JobDefinition` that connect it with the program.
+        Where the engine calls the program.
     position
         Returns how far the program is.
     checkpoint_steps
@@ -62,12 +64,12 @@ class StepsJob(BaseJob):
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
-        self.hooks: dict[str, Any] = {}
-        self.position: Any = None
+        self.hooks = ProgramHooks()
+        self.position: Callable[[], JobPosition] | None = None
 
     def program(self) -> JobDefinition:
         """Return the configured job."""
-        return replace(super().program(), returns_result=True, **self.hooks)
+        return replace(super().program(), returns_result=True, hooks=self.hooks)
 
     def _reporter(self, launched: Launched | None) -> Reporter:
         return _Reporter(self.config, launched, self.position)

@@ -39,7 +39,7 @@ from taskgraph.program.framework import LARGE_STATE
 from taskgraph.program.garbage import without_collections
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.record.activity import counts_as
-from taskgraph.runtime.checkpoints.check import Sample
+from taskgraph.runtime.state.samples import Sample
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"

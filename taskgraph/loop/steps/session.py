@@ -12,12 +12,12 @@ import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 from taskgraph._native.steps import Count
 from taskgraph.backends.rank_status import RankStatusTable
 from taskgraph.errors import UsageError
-from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.ids import Epoch, TaskId
 from taskgraph.loop.resume.marks import Mark
 from taskgraph.loop.resume.provenance import Edit, Provenance
 from taskgraph.loop.resume.task_state import TaskState, from_snapshot, to_snapshot
@@ -37,18 +37,15 @@ from taskgraph.loop.steps.verdict import Protection
 from taskgraph.loop.steps.watched import WatchedProgram
 from taskgraph.notices import say
 from taskgraph.program.framework import LARGE_STATE, Stored
+from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record.activity import counts_as
-from taskgraph.runtime.checkpoints.requests import Requests
 from taskgraph.runtime.checkpoints.schedule import LIMIT_S
-from taskgraph.runtime.host.directory import HostDir
 from taskgraph.runtime.host.supervised import SupervisedAttempt
 from taskgraph.runtime.rank.exit import exit_without_mpi, status_of_program
-
-if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
+from taskgraph.runtime.state.hooks import JoinedRanks, ProgramHooks
 
 FOR_GOOD = 3
 """After so many boundaries in a row that could not be taken, a job is not protected."""
@@ -149,8 +146,9 @@ class Session:
         job.set_task_builder(lambda task: self._engine if task == self.meetings.rank else Backup())
         job.position = self._position
         resumes = None if self._provenance is None else self._provenance.compare
-        job.hooks = {"joined": self._join, "resumes": resumes, "locate": self._locate, "watched": self.watched}
-        job.hooks["with_checkpoints"] = self._use
+        job.hooks = ProgramHooks(
+            resumes=resumes, joined=self._join, with_checkpoints=self._use, locate=self._locate, watched=self.watched
+        )
 
     # ---- for the loops ----
 
@@ -485,9 +483,9 @@ class Session:
 
     # ---- for the engine ----
 
-    def _join(self, communicator: Intracomm, local: Sequence[Rank], directory: HostDir) -> None:
-        self.meetings.join(communicator, local, RankStatusTable.open(directory.rank_status))
-        directories.ranks[0] = AllRanks(communicator, local, directory.path, self._meet_for_files)
+    def _join(self, ranks: JoinedRanks) -> None:
+        self.meetings.join(ranks.communicator, ranks.local, RankStatusTable.open(ranks.status_table))
+        directories.ranks[0] = AllRanks(ranks.communicator, ranks.local, ranks.directory, self._meet_for_files)
 
     def _use(self, checkpoints: Requests) -> None:
         self._checkpoints = checkpoints

@@ -13,36 +13,16 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
-
-import numpy as np
+from typing import NoReturn, Protocol, runtime_checkable
 
 from taskgraph.config import CheckPlan
 from taskgraph.ids import TaskId
-from taskgraph.program.canonical import digest_of
+from taskgraph.runtime.state.samples import Sample
 
 _MOST_TIMES = 20
 """If a task has done so many times the steps that are recorded, nobody waits for the others."""
 
 _jobs = itertools.count(1)
-
-
-class Sample(NamedTuple):
-    """A value at one step.
-
-    Attributes
-    ----------
-    digest
-        Equal values have the same one. None: the value was read from a clock, and may differ.
-    text
-        The value itself, if it is short.
-    is_opaque
-        Whether the digest is that of a pickle, which may differ for equal objects.
-    """
-
-    digest: object
-    text: str = ""
-    is_opaque: bool = False
 
 
 @runtime_checkable
@@ -57,14 +37,6 @@ class Observed(Protocol):
 
     def copy(self) -> int:
         """Copy the state as a boundary does, and return its size in bytes."""
-
-
-def samples_of_leaves(leaves: list[tuple[str, Any]]) -> dict[str, Sample]:
-    """Return the samples of a protected value of a graph program."""
-    return {
-        path: Sample(digest_of([(path, leaf)]), repr(leaf)[:40] if isinstance(leaf, int | float | np.number) else "")
-        for path, leaf in leaves
-    }
 
 
 class CheckRecorder:

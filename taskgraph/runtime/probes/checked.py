@@ -7,10 +7,10 @@ from typing import Any
 
 from taskgraph import trace
 from taskgraph.protocol import messages as do
-from taskgraph.runtime.checkpoints.check import CheckRecorder, Sample, samples_of_leaves
+from taskgraph.runtime.checkpoints.check import CheckRecorder
 from taskgraph.runtime.checkpoints.single_process import SingleProcessCheckpoints
-from taskgraph.runtime.probes.proof import contents
 from taskgraph.runtime.state.replicas import Replica, Replicas
+from taskgraph.runtime.state.samples import samples_of
 
 
 class CheckedCheckpoints(SingleProcessCheckpoints):
@@ -33,21 +33,13 @@ class CheckedCheckpoints(SingleProcessCheckpoints):
         for replica in replicas.primaries:
             if replica.framework.parts is None:
                 where = f"epoch {order.boundary}"
-                self._recorder.record(replica.id, where, partial(_samples, replica), partial(_copy, replica))
+                self._recorder.record(replica.id, where, partial(samples_of, replica), partial(_copy, replica))
 
     def close(self, *, finished: bool) -> None:
         """End the process if the job has ended before all steps were recorded."""
         if finished:
             self._recorder.exit()
         super().close(finished=False)
-
-
-def _samples(replica: Replica) -> dict[str, Sample]:
-    return {
-        path: sample._replace(is_opaque=bool(content.why))
-        for content in contents(replica).values()
-        for path, sample in samples_of_leaves(content.leaves).items()
-    }
 
 
 def _copy(replica: Replica) -> int:

@@ -12,18 +12,15 @@ import pickle
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
-
-import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank
-from taskgraph.program.canonical import Leaf, digest_of, leaves
-from taskgraph.program.objects import Incomparable, leaves_of
+from taskgraph.program.canonical import digest_of
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.faults import Fault
 from taskgraph.runtime.state.replicas import Replica
+from taskgraph.runtime.state.samples import contents
 
 
 class ProofWriter:
@@ -105,33 +102,3 @@ class ProofWriter:
         """Write an event as one line."""
         line = json.dumps({"event": event, "job": self._job, "pid": os.getpid(), "at": time.time(), **fields})
         os.write(self._file, line.encode() + b"\n")
-
-
-class ProvenContent(NamedTuple):
-    """The protected value of a task under one name.
-
-    Attributes
-    ----------
-    leaves
-        The parts of the value; if these cannot be compared, the bytes that ``save`` returned.
-    why
-        Why the parts cannot be compared; empty if they can.
-    """
-
-    leaves: list[tuple[str, Leaf]]
-    why: str
-
-
-def contents(replica: Replica) -> dict[str, ProvenContent]:
-    """Return the protected state of a task, by name. Calls user code: ``save``, and the unpickling of its objects."""
-    found = {}
-    for name, value in replica.state.items():
-        if isinstance(value, np.ndarray):
-            found[name] = ProvenContent(list(leaves(value, name)), "")
-            continue
-        data = bytes(value.save())
-        try:
-            found[name] = ProvenContent(leaves_of(data, name), "")
-        except Incomparable as error:
-            found[name] = ProvenContent([(name, data)], str(error))
-    return found

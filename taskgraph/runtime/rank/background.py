@@ -148,7 +148,7 @@ class BackgroundThreads:
                 KeeperGuard(directory),
                 self.directory_watch,
                 self.stall,
-                StacksOnRequest(directory, site.index, getattr(definition.watched, "suspended", lambda: None)),
+                StacksOnRequest(directory, site.index, getattr(definition.hooks.watched, "suspended", lambda: None)),
                 Show(self._progress, observer.progress),
                 self.account,
             ],
@@ -159,7 +159,7 @@ class BackgroundThreads:
         )
         sources = Sources(
             config=config,
-            kind="graph" if definition.watched is None else definition.watched.kind,
+            kind="graph" if definition.hooks.watched is None else definition.hooks.watched.kind,
             site=site,
             directory=directory,
             coordinator=coordinator,

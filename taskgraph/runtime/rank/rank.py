@@ -61,6 +61,7 @@ from taskgraph.runtime.start.late import naming_late_ranks
 from taskgraph.runtime.start.prepare import begin, lay_out, prepare_host
 from taskgraph.runtime.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.runtime.start.site import ROOT, Site, StartFailed, conclude, is_cut_off, lost_ranks, meet, together
+from taskgraph.runtime.state.hooks import JoinedRanks
 from taskgraph.runtime.state.host_snapshots import HostSnapshots
 from taskgraph.runtime.state.replicas import JobDefinition
 from taskgraph.runtime.state.task_files import TaskFiles
@@ -109,7 +110,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             if site.rank == ROOT:
                 warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs)
                 _warn_of_slow_network(site)
-            if (compare := definition.compare) is not None:
+            if (compare := definition.hooks.compare) is not None:
                 together(communicator, partial(compare, communicator))
             directory, inherited = prepare_host(communicator, definition.config, site)
             until_keeper.close()  # from now on the keeper cleans up
@@ -219,16 +220,16 @@ def _run(
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
         definition = replace(definition, handed_over=handed_over)
         ledger, crowding = open_ledger(communicator, site, decision)
-        if definition.joined is not None:
-            definition.joined(communicator, site.local, directory)
+        if definition.hooks.joined is not None:
+            definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
         decision = begin(communicator, config, site, directory, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
         gate = Gate(config.protect_every)
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
-        if checkpointing is not None and definition.with_checkpoints is not None:
-            definition.with_checkpoints(checkpointing)
+        if checkpointing is not None and definition.hooks.with_checkpoints is not None:
+            definition.hooks.with_checkpoints(checkpointing)
         with BackgroundThreads(
             definition, site, directory, shared, coordinator, decision, observer, gate, ledger, crowding, checkpointing
         ) as background:
@@ -263,7 +264,7 @@ def _checkpointing(
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, resume_point)
     checkpoints = CheckpointRounds(
-        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.locate
+        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.hooks.locate
     )
     slots, commits = shared.slots, shared.commits
     return files, CheckpointThread(

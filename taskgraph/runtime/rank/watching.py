@@ -61,7 +61,7 @@ class Watching:
         """Begin to watch."""
         if self._sources.config.watch:
             self._sampler.generation = self._decision.generation
-            self._sampler.start(worker, self._definition.watched)
+            self._sampler.start(worker, self._definition.hooks.watched)
             self._record_if_chosen(self._decision, self._begun)
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
@@ -80,7 +80,7 @@ class Watching:
 
     def checkpoint_written(self, name: Name, cost_s: float, nbytes: int) -> None:
         """Note that this rank has completed a checkpoint."""
-        step = re.match(r"\w+ (\d+)", self._definition.locate(name.boundary) or "")
+        step = re.match(r"\w+ (\d+)", self._definition.hooks.locate(name.boundary) or "")
         done = int(step[1]) if step else self._sources.position().done
         event = Event(kind="checkpoint", at=time.time(), step=done, cost_s=cost_s, nbytes=nbytes, text=str(name))
         self._sampler.note_checkpoint(event)

@@ -32,7 +32,8 @@ from taskgraph.runtime.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.runtime.checkpoints.job_arrays import warn_of_unfinished_sibling
 from taskgraph.runtime.checkpoints.values import read_summary
 from taskgraph.runtime.start.site import HERE, ROOT, Site, from_all, together
-from taskgraph.runtime.state.replicas import Conclude, JobDefinition
+from taskgraph.runtime.state.hooks import Conclude
+from taskgraph.runtime.state.replicas import JobDefinition
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -184,7 +185,7 @@ def compare_with_checkpoint(
     CheckpointError
         The store cannot be read.
     """
-    resumes = definition.resumes
+    resumes = definition.hooks.resumes
     manifest = None if resumes is None else ask(store, partial(store.manifest, name))
     if resumes is None or manifest is None:
         return lambda conclude: None

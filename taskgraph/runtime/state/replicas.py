@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,7 @@ from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.ids import Epoch, Generation, Rank, TaskId
+from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.program.context import Context, EndMaker
 from taskgraph.program.framework import Framework, Saved, Stored
 from taskgraph.program.linkage import Linkage
@@ -26,19 +26,11 @@ from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
-from taskgraph.protocol.stopping import Locate, epoch_at
-from taskgraph.protocol.summary import Summary
-from taskgraph.record.activity import Watched
+from taskgraph.runtime.state.hooks import ProgramHooks
 from taskgraph.runtime.state.protected_names import ProtectedNames
 from taskgraph.runtime.state.unprotected import SharedGenerators, Unprotected
 
-if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
-
 _Answer = TypeVar("_Answer")
-
-Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
-"""Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
 
 Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
@@ -59,21 +51,8 @@ class JobDefinition:
     ----------
     returns_result
         Whether the driver gets a result on the rank of task 0 when the job has ended.
-    compare
-        Called on each rank before the first epoch, with the communicator of all ranks. None: there is nothing to
-        compare.
-    resumes
-        Called on each rank of a loop program that resumes from a checkpoint, before the first epoch. It gets the
-        summaries of the tasks of this rank, and a `Conclude`.
-    locate
-        Says where the job is at a boundary, for messages.
-    joined
-        Called on each rank before the first epoch, with the communicator of all ranks, the ranks of this host, and the
-        `HostDir` of this host.
-    with_checkpoints
-        Called on each rank before the first epoch, with its `Requests`, if the job has checkpoints.
-    watched
-        Tells the sampler what a loop program does. None: this is a graph program.
+    hooks
+        Where the engine calls a loop program.
     handed_over
         The snapshots that other hosts have sent for the tasks of this rank.
     """
@@ -82,12 +61,7 @@ class JobDefinition:
     build: Build
     linkages: Mapping[str, Linkage]
     returns_result: bool = False
-    compare: Callable[[Intracomm], None] | None = None
-    resumes: Callable[[Mapping[TaskId, Summary], Conclude], None] | None = None
-    locate: Locate = epoch_at
-    joined: Callable[[Intracomm, Sequence[Rank], Any], None] | None = None
-    with_checkpoints: Callable[[Any], None] | None = None
-    watched: Watched | None = None
+    hooks: ProgramHooks = field(default_factory=ProgramHooks)
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
 
 
