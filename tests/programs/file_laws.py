@@ -79,6 +79,7 @@ def before_the_loop(seed):
     else:
         shutil.rmtree("frames", ignore_errors=True)
     os.makedirs("frames")
+    Path("private").write_text("step 0\n")
     return open("held", "w", buffering=1), open("table", "a", buffering=1)
 
 
@@ -90,7 +91,8 @@ def step(seed, number, streams, die):
     for stream in streams:
         print(f"step {number}", file=stream)
     append("log", f"step {number}")
-    append("private", f"step {number}")
+    if number:
+        append("private", f"step {number}")
     if rng.random() < 0.3:
         Path("settings.new").write_text(f"as of step {number}\n")
         die()

@@ -65,7 +65,9 @@ static void count(int fd, off_t extent, off_t appended, int64_t time) {
     else *tally = (Tally){.log = -1};
 }
 
-static bool is_counted(int fd) { return is_being_written(fd) && !descriptors[fd].is_blind && settings->phase != NOTES; }
+static int counting_of(bool is_blind) { return is_blind || settings->phase == NOTES ? BLIND : COUNTED; }
+
+static bool is_counted(int fd) { return is_being_written(fd) && counting_of(descriptors[fd].is_blind) == COUNTED; }
 
 /* A kill may come before the write, within it or after it. So the tally first allows for all of it, at any time soon.
  */
@@ -110,7 +112,7 @@ static Record making(const char *kind, int64_t stamp, int64_t at) {
 
 static bool opening(Change *change, int directory, const char *name, int flags) {
     struct stat status;
-    int64_t began = stamp_ns(), counting = change->is_blind ? BLIND : COUNTED;
+    int64_t began = stamp_ns(), counting = counting_of(change->is_blind);
     bool exists = real_path(directory, name, change->path);
     if (!(exists || place_of(directory, name, change->path))) return true;
     if (scope_of(change->path) == CACHE) announce(change, (Record){"cached"});
@@ -255,7 +257,7 @@ static bool adopt(int fd, bool is_new) {
         if (fstat(fd, &status) || !S_ISREG(status.st_mode) || !(fcntl(fd, F_GETFL) & O_ACCMODE)) return false;
         if (is_set_aside(fd) || !path_of(fd, path) || !is_followed(path) || !is_ordinary(&status)) return false;
         begin_writing(fd, path, &status, fd <= STDERR_FILENO || has_stream(fd));
-        int64_t counting = descriptors[fd].is_blind ? BLIND : COUNTED;
+        int64_t counting = counting_of(descriptors[fd].is_blind);
         Record line = making("new", 0, counting);
         line.path = path;
         if (is_new) record(line), remember(path, &status, true);

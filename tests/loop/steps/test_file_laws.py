@@ -311,6 +311,16 @@ def test_a_frame_of_an_earlier_step_that_is_missing_or_shorter_is_named(tmp_path
     assert is_named(done, "frame2", reasons.SHORTER)
 
 
+def test_a_warning_that_goes_to_the_log_of_the_program_does_not_damage_it(tmp_path):
+    (tmp_path / "older").write_text("old\n")
+    before = "    import logging\n    logging.basicConfig(filename='log', filemode='w', format='%(message)s')"
+    script = failed_in_step_5(tmp_path, "        logging.warning(step), append('older', step)", before, **PRELOADED)
+    resumed(script, **PRELOADED)
+    *first, warning = (logged := (tmp_path / "log").read_text().splitlines())[:6]
+    assert [*first, *logged[6:]] == [*map(str, range(8))]
+    assert f"older ({reasons.FOREIGN})" in warning
+
+
 @pytest.mark.soak
 def test_lines_that_a_thread_has_written_for_earlier_steps_are_named(tmp_path):
     body = """

@@ -336,7 +336,7 @@ class OutputFiles:
         self.written.flush()
         if self._config is None or not self._config.outputs:
             return {}
-        with self._unrecorded():
+        with own_work():
             return self.written.take(self._is_ours, self._follows)
 
     def clock(self) -> int:
@@ -393,6 +393,7 @@ class OutputFiles:
         if self._leader is not None and self._leader.due is not None and self._leader.due <= reached:
             with self._unrecorded():
                 self._leader.put_back(self.mark.segment)
+            self.report.flush()
 
     def sync(self) -> None:
         """Sync what this rank has changed to the disk. The thread that writes a checkpoint calls this first."""
@@ -402,6 +403,7 @@ class OutputFiles:
             outputs = [str(path) for path in failed if HOME not in path.parts and not path.is_dir()]
             with self._unrecorded():
                 self.report.name(dict.fromkeys(outputs or [HOME], reasons.UNSYNCED), self._journal)
+            self.report.flush()
 
     def _elect(self) -> None:
         if self._recorder is not None and not self._is_elected and self._journal.directory.exists():
@@ -483,13 +485,14 @@ class OutputFiles:
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
             self._drop(names)
             if unopened := self._held.not_open_again(mark.positions, names):
-                log.warning(
-                    "a step had left %s open: if a later one opens it anew, that may empty it. Open it before the loop",
-                    listed(unopened),
+                self.report.warn(
+                    f"a step had left {listed(unopened)} open: if a later one opens it anew, that may empty it. Open "
+                    "it before the loop"
                 )
             self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
         self._go_on(mark, names, outcome)
+        self.report.flush()
 
     def _undo(self, mark: OutputMark, *, is_edited: bool) -> UndoOutcome | None:
         """Take the files of the journal back, if this rank is the one to do that."""
@@ -595,6 +598,7 @@ class OutputFiles:
                 with suppress(OSError, DamagedJournal):
                     outputs = self._journal.outputs(self._is_named)
                     Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
+        self.report.flush()
 
     def finish(self) -> None:
         """Remove what is no longer needed, since the job has finished. One with checkpoints may get more steps."""

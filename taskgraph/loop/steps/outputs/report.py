@@ -21,10 +21,25 @@ log = logging.getLogger(__name__)
 
 
 class FileReport:
-    """The files that may differ. The journal has those of all ranks and launches, for the last line of the job."""
+    """The files that may differ. The journal has those of all ranks and launches, for the last line of the job.
+
+    Warnings wait for `flush`. The program may send them to a log of its own, and they must not get into that while it
+    is being undone, or while the journal does not count this thread's writes.
+    """
 
     def __init__(self) -> None:
         self._unsaid: dict[str, str] = {}
+        self._warnings: list[str] = []
+
+    def warn(self, text: str) -> None:
+        """Add a warning."""
+        self._warnings.append(text)
+
+    def flush(self) -> None:
+        """Log the warnings."""
+        warnings, self._warnings = self._warnings, []
+        for text in warnings:
+            log.warning("%s", text)
 
     def name(self, files: Mapping[str, str], journal: FileJournal | None) -> None:
         """Warn of some files, given with their reasons."""
@@ -32,9 +47,9 @@ class FileReport:
         for why in dict.fromkeys(files.values()):
             paths = listed(path for path in files if files[path] == why)
             if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED):
-                log.warning("these files may differ from those of an undisturbed run: %s (%s)", paths, why)
+                self.warn(f"these files may differ from those of an undisturbed run: {paths} ({why})")
             else:
-                log.warning("these files do not go back, and may differ from an undisturbed run: %s (%s)", paths, why)
+                self.warn(f"these files do not go back, and may differ from an undisturbed run: {paths} ({why})")
         files = {path: why for path, why in files.items() if why != reasons.CACHE}
         if files and not (journal is not None and _is_stored(files, journal.directory)):
             self._unsaid |= files

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import logging
 import os
 import shutil
 import time
@@ -17,13 +16,12 @@ from taskgraph.loop.steps.outputs.journal import NO_ROOM, Destination, FileJourn
 from taskgraph.loop.steps.outputs.places import JournalPlaces
 from taskgraph.loop.steps.outputs.records import LOOP, DamagedJournal
 from taskgraph.loop.steps.outputs.report import shown, tell_of_undo
+from taskgraph.notices import say
 
 EARLY_S = 600.0
 """The other ranks wait so long for the one that undoes for `taskgraph.resuming`."""
 _NAP_S = 0.02
 _RUNS, _UNDOES = 0, 1  # the bytes of the lock file
-
-log = logging.getLogger(__name__)
 
 
 class UndoOutcome(NamedTuple):
@@ -69,7 +67,7 @@ def go_back(
         with suppress(OSError):  # they may have the only copy of what the code before the loop has removed
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
-        log.warning("the journal cannot be used: %s. What it has kept is in %s", error, shown(journal.stash.directory))
+        say(f"the journal cannot be used: {error}. What it has kept is in {shown(journal.stash.directory)}")
         return UndoOutcome()
     tell_of_undo(plan, journal)
     left = {str(journal.root / path): why for path, why in plan.left.items()}
@@ -116,10 +114,9 @@ def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
         return False
     except OSError as error:
         if not has_ended:
-            log.warning(
+            say(
                 "tg.resuming() leaves the files as the failure has left them, until the loop resumes: this file system "
-                "has no locks (%s), so another run of the job may still write them",
-                error.strerror,
+                f"has no locks ({error.strerror}), so another run of the job may still write them"
             )
         return has_ended
     return True
