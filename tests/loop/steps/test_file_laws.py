@@ -195,6 +195,14 @@ def test_after_its_log_was_compressed_a_job_goes_on_in_a_new_one(tmp_path):
     assert is_named(done, "log", reasons.MISSING)
 
 
+@pytest.mark.soak
+def test_a_file_that_an_undone_step_has_written_and_emptied_does_not_stay_as_a_marker(tmp_path):
+    body = """
+        step == 5 and say(sorted({"new", "old"} & set(os.listdir())))
+        step == 5 and (append("new", 1), os.rename("new", "old"), open("old", "w").close())"""
+    assert resumed(failed_in_step_5(tmp_path, body, **PRELOADED), **PRELOADED).stdout == "[]\n"
+
+
 LATE_FRAME = """
         step == 5 and once("late") and (append("frame4.part", 4), os.rename("frame4.part", "frame4"))
         step == 7 and say(os.path.exists("frame4"))"""

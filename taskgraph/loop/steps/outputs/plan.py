@@ -75,7 +75,8 @@ class UndoPlan:
     ----------
     steps
         The records to undo, in this order. Two kinds are only here: ``lift`` sets the end of a file aside, from `size`
-        on, and ``land`` appends it again. In one that makes a file, `other` is the name under which it was complete.
+        on, and ``land`` appends it again. In one that makes a file, `other` is the name under which it was complete,
+        and `offset` says whether it was ever used.
     facts
         The records that stand for the old ones afterwards.
     left
@@ -211,7 +212,7 @@ def _walk_back(
         backwards = (pair for pair in reversed(history.judged) if history.may_undo(pair[0]))
         undone = [record for record, seen in backwards if walk.undoes(record, seen)][::-1]
         # What the code before the loop has done is undone in full, so the steps find the files as they have left them.
-        of_steps = _with_final_names(condensed([one for one in undone if one.phase != START]))
+        of_steps = _with_final_names(_with_used_files(condensed([one for one in undone if one.phase != START])))
         of_start = condensed([one for one in undone if one.phase == START])
         plan.steps = [one for one in reversed([*of_steps, *of_start]) if one.kind not in _PASSIVE]
         more = walk.half_replaced | consistency.parted_companions(plan.left, plan.steps)
@@ -382,6 +383,19 @@ def _why_lost(record: Change, now: Surroundings) -> str:
 def _without_way_back(records: Iterable[Change], now: Surroundings) -> dict[str, str]:
     """Return the paths that cannot go all the way back. Half of the way would leave a file that never existed."""
     return {path: why for one in records if (why := _why_lost(one, now)) for path in one.paths}
+
+
+def _with_used_files(records: Sequence[Change]) -> list[Change]:
+    """Give an `offset` of 1 to each record that makes a file which is more than a marker, even if it is empty now."""
+    made: dict[str, int] = {}
+    used = set()
+    for at, one in enumerate(records):
+        is_use = one.kind in ("renamed", "removed", "cut") or (one.kind in ("wrote", "left", *FINDS) and one.size)
+        if one.kind == "new":
+            made[one.path] = at
+        elif is_use or (one.kind == "wrote" and one.offset):
+            used.add(made.pop(one.paths[-1], None))
+    return [one._replace(offset=1) if at in used else one for at, one in enumerate(records)]
 
 
 def _with_final_names(records: Sequence[Change]) -> list[Change]:

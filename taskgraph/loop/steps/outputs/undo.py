@@ -60,7 +60,7 @@ class Undoer(NamedTuple):
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
                 if not is_precious:
                     path.unlink()
-                elif step.kind == "made" or path.lstat().st_size:  # an empty file is a marker, such as of a failure
+                elif step.kind == "made" or step.offset or path.lstat().st_size:  # else it is a marker, as of a failure
                     self._take_away(path, step)
             case "removed" if step.other and os.path.lexists(copy):
                 self._put(copy, path)
