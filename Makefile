@@ -115,15 +115,15 @@ libraries-test: $(LIBRARY_TESTS)
 
 adapters-test: build $(VENV)/.extra-test
 	pip install --quiet rdkit igraph lightgbm pint zarr jax
-	$(PYTEST) -m '' tests/loop/test_adapters.py
+	$(PYTEST) -m '' tests/adapters/test_adapters.py
 
 training-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers
-	$(PYTEST) -m '' tests/loop/steps/test_steps_libraries.py tests/loop/steps/test_loaders.py tests/devices
+	$(PYTEST) -m '' tests/adapters/test_steps_libraries.py tests/adapters/test_loaders.py tests/devices
 
 outputs-test: build $(VENV)/.extra-test
 	pip install --quiet netCDF4 tensorboard mlflow-skinny sqlalchemy alembic
-	$(PYTEST) -m '' tests/loop/steps/test_outputs_of_libraries.py
+	$(PYTEST) -m '' tests/outputs/test_outputs_of_libraries.py
 
 trainers-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*'
@@ -134,7 +134,7 @@ science-test: build $(VENV)/.extra-test
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
 
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/loop/steps --ignore tests/loop/steps/test_loaders.py' \
+	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py' \
 	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
 
 # Dedalus and mpi4py-fft need different builds of FFTW.
@@ -150,7 +150,7 @@ gpu-test: build $(VENV)/.torch
 	DEVICE=cuda python -m pytest -W error -m '' -rs tests/devices
 
 cluster-test: build $(VENV)/.torch
-	python -m pytest -W error tests/cluster tests/backends/test_checkpoint_file.py
+	python -m pytest -W error tests/cluster tests/checkpoints/test_checkpoint_file.py
 	python -m pytest -W error -m useradd
 
 scale-test: build $(VENV)/.extra-test

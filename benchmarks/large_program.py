@@ -120,9 +120,9 @@ def timed(function, name, clock=time.perf_counter):
 
 if WAY != "plain":
     import taskgraph as tg
-    from taskgraph.backends import pages
-    from taskgraph.backends.snapshot_writer import SnapshotWriter
-    from taskgraph.loop.steps import api
+    from taskgraph.snapshots import pages
+    from taskgraph.snapshots.snapshot_writer import SnapshotWriter
+    from taskgraph.steps_loop import api
 
     SnapshotWriter.write = timed(SnapshotWriter.write, "snapshot")
     pages.provide = timed(pages.provide, "pages", time.thread_time)

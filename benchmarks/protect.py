@@ -65,7 +65,7 @@ class Worker(tg.Task):
 
 def count_copies(directory):
     """Make this rank record the size of the copies that it sends to the backup, except in the first epochs."""
-    from taskgraph.runtime.state.host_snapshots import HostSnapshots
+    from taskgraph.engine.host_snapshots import HostSnapshots
 
     outgoing = HostSnapshots.outgoing
 

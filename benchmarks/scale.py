@@ -84,9 +84,9 @@ class Memory:
 
 
 def recovery_of(host, rank, memory, listener):
+    from taskgraph.engine.sidecar.recovery import Recovery
     from taskgraph.ids import SidecarId
     from taskgraph.protocol.failover import Failover
-    from taskgraph.runtime.sidecar.recovery import Recovery
 
     who = SidecarId(attempt_id=ATTEMPT, host=host, rank=rank)
     return who, Recovery(Failover(who, backups=1, placement="buddy"), memory, memory, memory, listener)
@@ -101,7 +101,7 @@ class Crowd:
     def __init__(self, server, decision):
         from dataclasses import replace
 
-        from taskgraph.backends.etcd import EtcdCoordinator
+        from taskgraph.etcd.client import EtcdCoordinator
 
         self.server, self.decision = server, decision
         access = replace(server.access(), endpoints=(server.endpoint,), timeout_s=LONG_S, attempt_s=LONG_S)
@@ -112,7 +112,7 @@ class Crowd:
         self.heard = collections.defaultdict(set)
 
     def counters(self):
-        from taskgraph.backends.tls import TlsFiles
+        from taskgraph.etcd.tls import TlsFiles
 
         context = TlsFiles(Path(self.server.directory, "tls")).client()
         connection = http.client.HTTPSConnection(self.server.endpoint, timeout=LONG_S, context=context)
@@ -125,7 +125,7 @@ class Crowd:
         return found
 
     def add(self, host, rank, coordinator, periodic=()):
-        from taskgraph.runtime.sidecar.sidecar import Sidecar
+        from taskgraph.engine.sidecar.sidecar import Sidecar
 
         listener = SimpleNamespace(
             on_decision=lambda decision, history: self.heard[decision.generation].add((host, rank)),
@@ -148,10 +148,10 @@ class Crowd:
         self.wait_until(lambda: len(self.heard[what]) == sum(map(len, self.sidecars.values())))
 
     def start(self):
-        """Do in etcd what `taskgraph.runtime.start.prepare.begin` and the keepers do."""
-        from taskgraph.backends.processes import Process
+        """Do in etcd what `taskgraph.rank.start.prepare.begin` and the keepers do."""
+        from taskgraph.engine.sidecar.periodic import HostLease
         from taskgraph.protocol import crowds, etcd_keys
-        from taskgraph.runtime.sidecar.periodic import HostLease
+        from taskgraph.system.processes import Process
 
         self.root.claim(ATTEMPT)
         for host in self.memory:
@@ -193,9 +193,9 @@ class Crowd:
 
 def crowd(ranks, per_host):
     """Print the costs of one size as JSON, and exit before etcd does: sidecars that miss it leave no time to others."""
-    from taskgraph.backends import etcd_server
+    from taskgraph.engine.sidecar import recovery, sidecar
+    from taskgraph.etcd import server as etcd_server
     from taskgraph.protocol.decision import Decision
-    from taskgraph.runtime.sidecar import recovery, sidecar
 
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
     sys.setswitchinterval(1.0)  # each thread that waits for the GIL wakes this often
@@ -237,15 +237,15 @@ def sidecars(shapes=()):
 
 
 def lost_host(ranks=16_000, per_host=128):
-    from taskgraph.backends.coordinator import Put
+    from taskgraph.engine.site import Site
+    from taskgraph.etcd.coordinator import Put
     from taskgraph.protocol import etcd_keys
     from taskgraph.protocol.inventory import HostInventory, SnapshotId
     from taskgraph.protocol.member import Member
     from taskgraph.protocol.resume import decide
     from taskgraph.protocol.tombstone import Evidence, Tombstone
-    from taskgraph.runtime.rank.background import BackgroundThreads
-    from taskgraph.runtime.rank.timeline import Timeline
-    from taskgraph.runtime.start.site import Site
+    from taskgraph.rank.background import BackgroundThreads
+    from taskgraph.watch.timeline import Timeline
 
     before = first_decision(ranks, per_host)
     rank, hosts = ranks - 1, tuple(before.host_of.values())

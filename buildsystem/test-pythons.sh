@@ -6,10 +6,11 @@ home=$(realpath "$1")
 . buildsystem/environments.sh
 
 TESTS=(
-    tests/loop/test_{internals,liveness,purity,loop_generators,loop_yields,loop_variables,loop_kills,corpus,writes}.py
-    tests/loop/steps/test_survival.py
+    tests/state/test_{internals,liveness,corpus,writes}.py
+    tests/run_loop/test_{purity,loop_generators,loop_yields,loop_variables,loop_kills}.py
+    tests/steps_loop/test_survival.py
     tests/native/test_{atoms,sets,memory}.py
-    tests/runtime/test_same_everywhere.py
+    tests/engine/test_same_everywhere.py
 )
 
 command -v etcd >/dev/null || { buildsystem/get-etcd.sh "$home/bin" && PATH=$home/bin:$PATH; }
@@ -17,8 +18,8 @@ copy_source
 cd "$home/source"
 # Large libraries take longer to install than all of this, and `make test-rest` has their programs.
 libraries='torch|pandas|scipy|sklearn|matplotlib|numba|sympy|mpmath|shapely|rustworkx'
-mapfile -t left_out < <(grep -lwE "$libraries" tests/loop/corpus/*/*.py |
-    sed -E 's|.*/corpus/(.*)\.py|--deselect=tests/loop/test_corpus.py::test_it_is_kept[\1]|')
+mapfile -t left_out < <(grep -lwE "$libraries" tests/state/corpus/*/*.py |
+    sed -E 's|.*/corpus/(.*)\.py|--deselect=tests/state/test_corpus.py::test_it_is_kept[\1]|')
 
 failed=
 for version in $PYTHONS; do

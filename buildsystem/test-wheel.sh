@@ -80,7 +80,7 @@ for version in $PYTHONS; do
         virtual_environment "$version" "$venv"
         PATH=$work/bin "$venv/bin/pip" install --quiet --no-compile "${wheels[0]}" "${packages[@]}"
         as_user sh -c '! command -v gcc && ! command -v cc' || fail "a compiler is on the PATH of the test"
-        found=$(as_user python -c 'from taskgraph.backends.mpi_version import built_with; print(built_with())')
+        found=$(as_user python -c 'from taskgraph.system.mpi_version import built_with; print(built_with())')
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"
         survives relax.py step=3900 '4000 [0.982 1.962 2.944 3.925]'

@@ -12,23 +12,24 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
+from taskgraph import old_paths as _old_paths
 from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, UsageError
-from taskgraph.program.garbage import while_importing as _while_importing
+from taskgraph.garbage import while_importing as _while_importing
 
 if TYPE_CHECKING:
     from taskgraph import adapters, testing
-    from taskgraph.base_job import TaskBuilder
-    from taskgraph.job import Job
-    from taskgraph.loop.run.api import run
-    from taskgraph.loop.run.comm.communicator import Comm
-    from taskgraph.loop.state.register import Marker, register, register_global, scratch
-    from taskgraph.loop.steps.api import on_commit, protect, resuming, steps
-    from taskgraph.program import topology
-    from taskgraph.program.channel import InboundChannel, OutboundChannel
-    from taskgraph.program.context import Context
-    from taskgraph.program.framework import Framework
-    from taskgraph.program.task import Task
-    from taskgraph.runtime.checkpoints.loading import load_checkpoint
+    from taskgraph.checkpoints.loading import load_checkpoint
+    from taskgraph.graph import topology
+    from taskgraph.graph.job import Job
+    from taskgraph.rank.base_job import TaskBuilder
+    from taskgraph.run_loop.api import run
+    from taskgraph.run_loop.comm.communicator import Comm
+    from taskgraph.state.register import Marker, register, register_global, scratch
+    from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
+    from taskgraph.tasks.channel import InboundChannel, OutboundChannel
+    from taskgraph.tasks.context import Context
+    from taskgraph.tasks.framework import Framework
+    from taskgraph.tasks.task import Task
 
 __all__ = [
     "Comm",
@@ -62,24 +63,24 @@ __all__ = [
 __version__ = "0.1.0"
 
 _LOADED_AT_ONCE = {
-    "taskgraph.base_job": ("TaskBuilder",),
-    "taskgraph.job": ("Job",),
-    "taskgraph.loop.adapters": (),  # it offers them
-    "taskgraph.loop.state.seeds": (),  # it notes the seeds that the script gives from now on
-    "taskgraph.loop.state.register": ("Marker", "register", "register_global", "scratch"),
-    "taskgraph.loop.steps.api": ("on_commit", "protect", "resuming", "steps"),
-    "taskgraph.program.topology": ("topology",),
-    "taskgraph.program.channel": ("InboundChannel", "OutboundChannel"),
-    "taskgraph.program.context": ("Context",),
-    "taskgraph.program.framework": ("Framework",),
-    "taskgraph.program.task": ("Task",),
-    "taskgraph.runtime.checkpoints.loading": ("load_checkpoint",),
+    "taskgraph.rank.base_job": ("TaskBuilder",),
+    "taskgraph.graph.job": ("Job",),
+    "taskgraph.adapters.libraries": (),  # it offers them
+    "taskgraph.state.seeds": (),  # it notes the seeds that the script gives from now on
+    "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
+    "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
+    "taskgraph.graph.topology": ("topology",),
+    "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
+    "taskgraph.tasks.context": ("Context",),
+    "taskgraph.tasks.framework": ("Framework",),
+    "taskgraph.tasks.task": ("Task",),
+    "taskgraph.checkpoints.loading": ("load_checkpoint",),
 }
 """The public names of each module. These modules watch what a script does before its loop, so they cannot wait."""
 
 _LOADED_ON_USE = {
-    "taskgraph.loop.run.comm.communicator": ("Comm",),
-    "taskgraph.loop.run.api": ("run",),
+    "taskgraph.run_loop.comm.communicator": ("Comm",),
+    "taskgraph.run_loop.api": ("run",),
     "taskgraph.testing": ("testing",),
     "taskgraph.adapters": ("adapters",),
 }
@@ -115,11 +116,15 @@ if not TYPE_CHECKING:  # a type checker would accept every name
         return sorted({*globals(), *__all__})
 
 
+_old_paths.install()
+
 if _is_supervisor():
     atexit.register(gc.freeze)  # it has nothing to finalize, so Python's last collections need not look
 else:
     _load(_LOADED_AT_ONCE)
 
-for _part in ("taskgraph.backends", "taskgraph.runtime"):
-    # A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.
-    logging.getLogger(_part).setLevel(logging.WARNING)
+# A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.
+_runtime = logging.getLogger("taskgraph.runtime")
+_runtime.setLevel(logging.WARNING)
+for _part in ("system", "etcd", "snapshots", "checkpoints", "engine", "watch", "rank", "launch"):
+    logging.getLogger(f"taskgraph.{_part}").parent = _runtime  # users set one level for all of them

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from taskgraph.loop.state import audit
+from taskgraph.state import audit
 from taskgraph.testing import spmd
 from tests import selection
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from etcds import LIMIT_S, Connecting, Etcds, OwnEtcd, UsersEtcd
 
-from taskgraph.backends.etcd_access import EtcdAccess
+from taskgraph.etcd.access import EtcdAccess
 from tests.coordinators.contract import Connect
 
 

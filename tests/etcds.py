@@ -15,10 +15,10 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from taskgraph.backends import etcd_server
-from taskgraph.backends.etcd import EtcdCoordinator
-from taskgraph.backends.etcd_access import EtcdAccess
-from taskgraph.backends.etcd_server import find_etcd
+from taskgraph.etcd import server as etcd_server
+from taskgraph.etcd.access import EtcdAccess
+from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.etcd.server import find_etcd
 
 LIMIT_S = 30.0
 DEFAULT_LIMITS = ("--max-txn-ops", "128", "--max-request-bytes", str(1536 << 10))

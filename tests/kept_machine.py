@@ -9,17 +9,17 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from taskgraph.backends.commit_record import CommitRecords
-from taskgraph.backends.etcd import EtcdCoordinator
-from taskgraph.backends.files import read_process
-from taskgraph.backends.processes import Process, Watch, alive, kill
-from taskgraph.backends.rank_status import RankStatusTable
-from taskgraph.backends.slots import SlotDir
-from taskgraph.runtime.host.directory import HostDir
-from taskgraph.runtime.host.etcd_file import wait_for_etcd
-from taskgraph.runtime.host.keeper_spec import KeeperSpec
-from taskgraph.runtime.keeper.etcd_keeping import EtcdKeeping
-from taskgraph.runtime.keeper.guard import start_keeper
+from taskgraph.engine.host.etcd_file import wait_for_etcd
+from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.keeper.etcd_keeping import EtcdKeeping
+from taskgraph.engine.keeper.guard import start_keeper
+from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.slots import SlotDir
+from taskgraph.system.files import read_process
+from taskgraph.system.host_directory import HostDir
+from taskgraph.system.processes import Process, Watch, alive, kill
+from taskgraph.system.rank_status import RankStatusTable
 
 LIMIT_S = 30.0
 GONE_S = 10.0

@@ -17,8 +17,8 @@ CODE = """
 import sys, google.protobuf
 from google.protobuf.internal import api_implementation
 from pathlib import Path
-from taskgraph.backends import etcd_server
-from taskgraph.backends.etcd import EtcdCoordinator
+from taskgraph.etcd import server as etcd_server
+from taskgraph.etcd.client import EtcdCoordinator
 server = etcd_server.start(Path(sys.argv[1]) / "etcd", 30)
 try:
     coordinator = EtcdCoordinator(server.access(), "matrix")

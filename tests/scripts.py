@@ -24,7 +24,7 @@ import os, signal, sys, time
 import numpy as np
 from mpi4py import MPI
 import taskgraph as tg
-from taskgraph.loop.steps import stride
+from taskgraph.steps_loop import stride
 from taskgraph.protocol import pacing
 
 if "PACED" not in os.environ:

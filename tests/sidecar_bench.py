@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from taskgraph.backends.processes import Process
-from taskgraph.backends.rank_status import RankStatusTable
+from taskgraph.engine.sidecar.etcd_state import Patience
+from taskgraph.engine.sidecar.periodic import PeriodicTask
+from taskgraph.engine.sidecar.sidecar import Sidecar
 from taskgraph.ids import SidecarId
 from taskgraph.protocol.ending import Ending
-from taskgraph.runtime.sidecar.etcd_state import Patience
-from taskgraph.runtime.sidecar.periodic import PeriodicTask
-from taskgraph.runtime.sidecar.sidecar import Sidecar
+from taskgraph.system.processes import Process
+from taskgraph.system.rank_status import RankStatusTable
 from tests.coordinators.memory import MemoryCoordinator, MemoryStore
 
 LIMIT_S = 20.0

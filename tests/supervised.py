@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from taskgraph.backends.processes import Process, kill, read_stat
+from taskgraph.system.processes import Process, kill, read_stat
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER, processes
 from taskgraph.testing.spmd import RunningJob

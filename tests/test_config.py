@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from taskgraph.checkpoints.schedule import CheckpointSchedule
 from taskgraph.config import PREFIX, Config
 from taskgraph.errors import UsageError
-from taskgraph.runtime.checkpoints.schedule import CheckpointSchedule
 from taskgraph.spelling import read_duration
 
 NEEDED = {"name": "job", "num_tasks": 4}

@@ -8,7 +8,7 @@ import zipfile
 
 import pytest
 
-from taskgraph.loop.state.entry_points import entry_points_of
+from taskgraph.state.entry_points import entry_points_of
 
 POINTS = "[some.group]\nname = module:function\n"
 
@@ -24,16 +24,16 @@ def imported_by(*words, cwd=None):
 @pytest.mark.essential
 def test_the_supervisor_imports_neither_numpy_nor_grpc():
     modules = imported_by("-m", "taskgraph", "run", "--dry-run", "-n", "1", "script.py")
-    assert "taskgraph.runtime.supervisor.supervisor" in modules
+    assert "taskgraph.launch.supervisor.supervisor" in modules
     assert not modules & {"numpy", "grpc", "http.client"}
 
 
 @pytest.mark.essential
 def test_a_keeper_does_not_import_numpy(tmp_path):
-    from taskgraph.runtime.keeper import __main__ as keeper
+    from taskgraph.engine.keeper import __main__ as keeper
 
     modules = imported_by("-P", keeper.__file__, str(tmp_path / "gone"))
-    assert "taskgraph.runtime.keeper.keeper" in modules
+    assert "taskgraph.engine.keeper.keeper" in modules
     assert "numpy" not in modules
 
 

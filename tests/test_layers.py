@@ -18,38 +18,33 @@ import taskgraph
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "taskgraph"
 
-# The lowest first. What shares a line is one layer: its modules may import each other, but never in a circle.
+# The lowest first. Folders that share a line do not import each other.
 LAYERS = (
-    ("ids", "errors", "notices", "program_needs", "spelling", "config", "trace"),
-    ("program",),
+    ("config", "errors", "garbage", "ids", "notices", "old_paths", "program_needs", "spelling", "trace"),
     ("protocol",),
     ("record",),
+    ("tasks",),
     ("_native",),
-    ("backends",),
-    ("runtime",),
-    ("console",),
-    ("base_job", "job"),
-    ("loop",),
-    ("adapters", "testing", "doctor", "report"),
-    ("cli", "__main__"),
+    ("system",),
+    ("etcd",),
+    ("snapshots",),
+    ("checkpoints",),
+    ("state",),
+    ("resume",),
+    ("engine",),
+    ("watch",),
+    ("rank",),
+    ("launch",),
+    ("outputs",),
+    ("adapters",),
+    ("graph", "steps_loop", "run_loop"),
+    ("testing",),
+    ("doctor", "report"),
+    ("cli",),
+    ("__main__",),
 )
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
-
-# The same within `taskgraph.runtime`.
-PARTS = (
-    "state",
-    "host",
-    "worker",
-    "checkpoints",
-    "sidecar",
-    "keeper",
-    "start",
-    "probes",
-    "watch",
-    "rank",
-    "supervisor",
-    "pod",
-)
+OF_LOOPS = ("state", "resume", "outputs", "adapters", "steps_loop", "run_loop")
 
 CYTHON_IMPORT = re.compile(
     r"^[ \t]*(?:from[ \t]+([\w.]+)[ \t]+c?import[ \t]+\(?([\w, \t]+)|c?import[ \t]+([\w., \t]+))", re.MULTILINE
@@ -107,7 +102,7 @@ def imports() -> dict[str, set[str]]:
     known = modules()
     graph = {}
     for module, paths in known.items():
-        # What is taken may be a module itself, as in "from taskgraph.program import topology", or an attribute.
+        # What is taken may be a module itself, as in "from taskgraph.graph import topology", or an attribute.
         names = {
             f"{start}.{taken}" if f"{start}.{taken}" in known else start
             for path in paths
@@ -126,51 +121,44 @@ def test_every_module_has_its_layer():
     assert {layer(module) for module in modules() if "." in module} <= set(LEVEL)
 
 
-def test_no_module_imports_one_of_a_higher_layer():
-    upwards = [
-        f"{module} imports {other}"
-        for module, others in imports().items()
-        for other in others
-        if "." in module and "." in other and LEVEL[layer(other)] > LEVEL[layer(module)]
-    ]
-    assert not upwards
+def files_of_loops() -> list[Path]:
+    return [path for folder in OF_LOOPS for path in (PACKAGE / folder).rglob("*.py")]
 
 
-def test_no_part_of_run_imports_a_higher_one():
-    def level(module: str) -> int:
-        parts = module.split(".")
-        return PARTS.index(parts[2]) if len(parts) > 3 else len(PARTS)  # `alone` uses all of them
+def test_no_module_imports_a_higher_layer_or_another_folder_of_its_own():
+    def may_import(own: str, other: str) -> bool:
+        return own == other or LEVEL[other] < LEVEL[own] or LEVEL[other] == LEVEL[own] == 0
 
-    graph = {module: others for module, others in imports().items() if module.startswith("taskgraph.runtime.")}
-    assert {module.split(".")[2] for module in graph if module.count(".") > 2} == set(PARTS)
-    upwards = [
-        f"{module} imports {other}"
-        for module, others in graph.items()
-        for other in others
-        if other in graph and level(other) > level(module)
-    ]
-    assert not upwards
+    graph = {module: others for module, others in imports().items() if module != "taskgraph"}  # it lies above all
+    pairs = [(module, other) for module, others in graph.items() for other in others]
+    assert not [f"{module} imports {other}" for module, other in pairs if not may_import(layer(module), layer(other))]
 
 
-# The same within `taskgraph.loop`. Its last two parts do not import each other.
-PARTS_OF_LOOP = {"cpython": 0, "state": 1, "adapters": 2, "resume": 2, "steps": 3, "run": 3}
+@pytest.mark.parametrize("folder", sorted({path.parts[-3] for path in PACKAGE.glob("*/*/__init__.py")}))
+def test_the_folders_within_a_folder_form_no_circle(folder):
+    def part(module: str) -> str:
+        return ".".join(module.split(".")[:3])
+
+    graph = {f"taskgraph.{folder}.{path.parent.name}": set() for path in (PACKAGE / folder).glob("*/__init__.py")}
+    for module, others in imports().items():
+        if part(module) in graph:
+            graph[part(module)] |= {part(other) for other in others if part(other) in graph} - {part(module)}
+    assert len(list(graphlib.TopologicalSorter(graph).static_order())) == len(graph)
 
 
-def test_no_part_of_loop_imports_a_higher_one_or_its_equal():
-    graph = {one: others for one, others in imports().items() if one.startswith("taskgraph.loop.")}
-    pairs = {(one, other) for one, others in graph.items() for other in others if other in graph}
-    parts = {pair: [module.split(".")[2] for module in pair] for pair in pairs}
-    assert not [
-        pair for pair, (own, used) in parts.items() if own != used and PARTS_OF_LOOP[used] >= PARTS_OF_LOOP[own]
-    ]
+def test_each_folder_says_what_it_may_import_and_which_file_to_read_first():
+    for path in PACKAGE.glob("*/**/__init__.py"):
+        text = " ".join((ast.get_docstring(ast.parse(path.read_text(encoding="utf-8"))) or "").split())
+        first = re.search(r"It may import .* Read `(\S+)` first\.", text)
+        assert first and (path.parent / first[1]).exists(), path
 
 
 @pytest.mark.essential
 def test_a_program_with_steps_loads_nothing_of_run_or_of_testing():
     program = "import sys, taskgraph as tg\nfor _ in tg.steps(2): pass\nprint(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "taskgraph.loop.steps.api" in done.stdout.split()
-    assert not re.findall(r"taskgraph\.(?:loop\.run|testing)\b\S*", done.stdout)
+    assert "taskgraph.steps_loop.api" in done.stdout.split()
+    assert not re.findall(r"taskgraph\.(?:run_loop|testing)\b\S*", done.stdout)
 
 
 def test_no_two_classes_have_the_same_name():
@@ -185,11 +173,12 @@ def test_only_the_options_read_variables_of_taskgraph():
 
 
 def test_only_one_part_of_loop_reads_bytecode():
-    others = [path for path in (PACKAGE / "loop").rglob("*.py") if path.parent.name != "cpython"]
+    others = [path for path in files_of_loops() if path.parent.name != "cpython"]
     assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
 
 
-ADAPTERS = {path.stem for path in (PACKAGE / "loop").rglob("adapters/[!_]*")}
+LIBRARIES = PACKAGE / "adapters" / "libraries"
+ADAPTERS = {path.stem for path in (*LIBRARIES.glob("[!_]*"), *PACKAGE.glob("run_loop/adapters/[!_]*"))}
 
 
 def test_only_its_adapter_names_a_library():
@@ -197,14 +186,14 @@ def test_only_its_adapter_names_a_library():
         rf"\b({'|'.join(ADAPTERS - {'mpi4py', 'rebound', *sys.stdlib_module_names})}|pytorch|pyplot|param_groups)\b",
         re.IGNORECASE,
     )
-    others = [path for path in (PACKAGE / "loop").rglob("*.py") if "adapters" not in path.parts]
+    others = [path for path in files_of_loops() if "adapters" not in path.parts]
     others = [path for path in others if path.name not in ("api.py", "job.py")]  # they tell users of libraries
     assert not [f"{path.name}: {name}" for path in others for name in names.findall(path.read_text(encoding="utf-8"))]
 
 
 def test_no_module_imports_an_adapter():
     def adapter(module: str) -> str:
-        return module.removeprefix("taskgraph.").partition(".adapters.")[2].partition(".")[0]
+        return "".join(re.findall(r"^taskgraph\.(?:adapters\.libraries|run_loop\.adapters)\.(\w+)", module))
 
     def shared(module: str) -> tuple[str, ...]:
         return ("_replay", "_compressed") if adapter(module) else ()
@@ -216,12 +205,12 @@ def test_no_module_imports_an_adapter():
 def test_our_adapters_use_only_what_is_public():
     modules = taskgraph, taskgraph.adapters, taskgraph.adapters.arrays, taskgraph.adapters.loaders
     public = {name for module in modules for name in module.__all__}
-    adapters = set((PACKAGE / "loop" / "adapters").rglob("*.py")) - {PACKAGE / "loop" / "adapters" / "__init__.py"}
+    adapters = set(LIBRARIES.rglob("*.py")) - {LIBRARIES / "__init__.py"}
     assert not [
         f"{path.name}: {name or module}"
         for path in adapters
         for module, name in named(path)
-        if module.startswith("taskgraph") and ".loop.adapters." not in module and name not in public
+        if module.startswith("taskgraph") and ".adapters.libraries." not in module and name not in public
     ]
 
 
@@ -243,12 +232,12 @@ def test_imports_form_no_circle():
 @pytest.mark.parametrize(
     ("suffix", "text", "expected"),
     [
-        (".py", "def f():\n    from taskgraph.runtime import worker", {("taskgraph.runtime", "worker")}),
-        (".py", "if True:\n    import taskgraph.job as j", {("taskgraph.job", "")}),
+        (".py", "def f():\n    from taskgraph.engine import worker", {("taskgraph.engine", "worker")}),
+        (".py", "if True:\n    import taskgraph.config as c", {("taskgraph.config", "")}),
         (".py", "import taskgraph", {("taskgraph", "")}),
-        (".py", "from ..runtime import worker", {("taskgraph.runtime", "worker")}),
+        (".py", "from ..engine import worker", {("taskgraph.engine", "worker")}),
         (".py", "from . import mpi", {("taskgraph._native", "mpi")}),
-        (".pyx", "from taskgraph.runtime cimport worker", {("taskgraph.runtime", "worker")}),
+        (".pyx", "from taskgraph.engine cimport worker", {("taskgraph.engine", "worker")}),
         (".pyx", "cdef f():\n    from .message cimport Message, Head as H", {
             ("taskgraph._native.message", "Message"), ("taskgraph._native.message", "Head")}),
         (".pxd", "cimport numpy as np, taskgraph.protocol.commit", {("numpy", ""), ("taskgraph.protocol.commit", "")}),

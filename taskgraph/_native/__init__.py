@@ -1,4 +1,5 @@
-"""Compiled modules: channels, the MPI transport, commits and snapshots.
+"""The compiled hot path: channels, the MPI transport, commits and snapshots.
 
-Call `taskgraph.backends.mpi_version.check` before importing `mpi_transport`.
+It also has what only C can do. Call `taskgraph.system.mpi_version.check` before importing `mpi_transport`. It may
+import `tasks`, and all layers below. Read `channel.pyx` first.
 """

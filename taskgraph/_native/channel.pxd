@@ -18,7 +18,7 @@ cdef class Pump:
     cpdef int send_copy(self, int peer, list frames) except -1
 
 cdef class Recipient:
-    """Receives the values for tasks, not channels (`taskgraph.program.task_messenger`)."""
+    """Receives the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
     cdef int take(self, uint64_t key, uint64_t stamp, object value) except -1
     cdef ndarray buffer_for(self, uint64_t key, uint64_t stamp, int dtype, uint64_t nbytes)
 
@@ -76,7 +76,7 @@ cdef struct TaskGraph:          # the graph of a task
     uint64_t fingerprint
     Py_ssize_t next             # index of the processor to run next, once `EpochRunner` has visited the task
 
-cdef struct Mark:               # the layout is that of `taskgraph.backends.rank_status`
+cdef struct Mark:               # the layout is that of `taskgraph.system.rank_status`
     int64_t epoch
     int64_t working             # the task whose code runs, plus 1; 0: none
     int64_t entered_ns          # when the epoch was entered, since 1970

@@ -28,7 +28,7 @@ class Port:
 
 @disjoint_base
 class Recipient:
-    """Receives the values for tasks, not channels (`taskgraph.program.task_messenger`)."""
+    """Receives the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
 
 @disjoint_base
 class Pump:
@@ -129,7 +129,7 @@ class EpochRunner:
         """A hash of the processors of all tasks and their channels."""
 
     recipient: Recipient
-    """Gets the values for tasks, not channels (`taskgraph.program.task_messenger`)."""
+    """Gets the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
 
     def __init__(self, codec: _Copies, transport: Pump | None = None) -> None: ...
     def mark_in(self, words: memoryview) -> None: ...

@@ -358,7 +358,7 @@ cdef class EpochRunner:
         free(self.graphs)
 
     def mark_in(self, int64_t[::1] words not None):
-        """From now on, record in `words` where this rank is: epoch, task, time (`taskgraph.backends.rank_status`)."""
+        """From now on, record in `words` where this rank is: epoch, task, time (`taskgraph.system.rank_status`)."""
         if words.shape[0] < <Py_ssize_t>(sizeof(Mark) // sizeof(int64_t)):
             raise ValueError(f"{words.shape[0]} words are too few for a mark")
         self.marked = words
@@ -578,7 +578,7 @@ cdef class EpochRunner:
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         """Give a value to its channel, or keep it for later. A duplicate is dropped."""
         cdef InboundChannel inbound
-        if key >> 63:           # for a task, not for a channel: `taskgraph.program.task_messenger`
+        if key >> 63:           # for a task, not for a channel: `taskgraph.tasks.task_messenger`
             return self.recipient.take(key, epoch, value)
         if epoch == self.number:
             inbound = self.find(key)

@@ -12,7 +12,7 @@ A message of a later one is kept until this rank adopts that generation.
 
 Payloads complete in any order. This does not matter for values of channels, which are identified by channel and epoch.
 But a copy of a snapshot may be a change of the one before, and a task receives values from another task in the order in
-which they were sent (`taskgraph.program.task_messenger`). So these two kinds wait until those before them are complete.
+which they were sent (`taskgraph.tasks.task_messenger`). So these two kinds wait until those before them are complete.
 
 Rule 1: a buffer stays alive until its request is complete. `requests` keeps it.
 Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation.
@@ -145,7 +145,7 @@ cdef class MpiTransport(Pump):
     epoch : EpochRunner
         Receives the values.
     codec
-        Converts objects to buffers and dtypes to bytes, and back (`taskgraph.program.codec.Codec`).
+        Converts objects to buffers and dtypes to bytes, and back (`taskgraph.tasks.codec.Codec`).
     handlers
         ``on_control(source, topic, epoch, data)`` is called for every control message of this generation,
         ``on_copy(source, frames)`` for every copy of a snapshot, and ``on_stray(source, generation)`` for every

@@ -1,6 +1,6 @@
 """A faster `Context`, for the usual case that an epoch composes a graph that an earlier one had.
 
-This case is handled in compiled code. All other cases are left to `taskgraph.program.context`, which defines the rules.
+This case is handled in compiled code. All other cases are left to `taskgraph.tasks.context`, which defines the rules.
 
 With many tasks, memory that is not in a cache takes most of the time. So what an epoch reads lies close together.
 """
@@ -13,7 +13,7 @@ from types import FunctionType, MethodType
 
 from taskgraph._native.channel cimport EpochRunner, Processor
 
-from taskgraph.program.context import Context
+from taskgraph.tasks.context import Context
 
 cdef extern from "Python.h":
     PyTypeObject* Py_TYPE(PyObject* thing) noexcept

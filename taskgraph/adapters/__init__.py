@@ -1,13 +1,14 @@
-"""What the adapter of a library may need beside `taskgraph.register`. Our own adapters use nothing else.
+"""What the adapter of a library may need beside `taskgraph.register`.
 
-`arrays` is for a library with arrays of its own, and `loaders` for one that loads the items of a loop.
+Our own adapters in `libraries` use nothing else. `arrays` is for a library with arrays of its own, and `loaders` for
+one that loads the items of a loop. It may import `outputs`, and all layers below. Read `libraries/emcee.py` first.
 """
 
 from taskgraph.adapters import arrays, loaders
-from taskgraph.loop.state.adapter import Generators, Holding, OpenFile, Tracker, instances_of, when_steps_begin, within
-from taskgraph.loop.state.attributes import attributes_of, named, set_attributes
-from taskgraph.loop.state.digest import checksum
-from taskgraph.loop.state.for_adapters import (
+from taskgraph.state.adapter import Generators, Holding, OpenFile, Tracker, instances_of, when_steps_begin, within
+from taskgraph.state.attributes import attributes_of, named, set_attributes
+from taskgraph.state.digest import checksum
+from taskgraph.state.for_adapters import (
     Numbers,
     declare,
     declare_package,
@@ -23,10 +24,10 @@ from taskgraph.loop.state.for_adapters import (
     wrap,
     wrapped,
 )
-from taskgraph.loop.state.kind import Checked, Kind, Parts, Reduced
-from taskgraph.loop.state.origin import imported, is_of_program, own_work
-from taskgraph.loop.state.pickling import CannotCopy
-from taskgraph.loop.state.whole import reduce_by_attributes
+from taskgraph.state.kind import Checked, Kind, Parts, Reduced
+from taskgraph.state.origin import imported, is_of_program, own_work
+from taskgraph.state.pickling import CannotCopy
+from taskgraph.state.whole import reduce_by_attributes
 
 __all__ = [
     "CannotCopy",

@@ -1,12 +1,12 @@
 """For a library with arrays of its own: their views, their shards, and their memory on devices."""
 
-from taskgraph.backends.checkpoint_values import ranges_of
-from taskgraph.loop.state.adapter import Cause, SharedMemory
-from taskgraph.loop.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
-from taskgraph.loop.state.for_adapters import register_arrays
-from taskgraph.loop.state.kind import DevicePlace, Hooks, Memory, Shard
-from taskgraph.loop.state.packed import LARGE, ArrayContent
-from taskgraph.loop.state.views import address_of, base_of
+from taskgraph.checkpoints.values import ranges_of
+from taskgraph.state.adapter import Cause, SharedMemory
+from taskgraph.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
+from taskgraph.state.for_adapters import register_arrays
+from taskgraph.state.kind import DevicePlace, Hooks, Memory, Shard
+from taskgraph.state.packed import LARGE, ArrayContent
+from taskgraph.state.views import address_of, base_of
 
 __all__ = [
     "LARGE",

@@ -1,8 +1,8 @@
 """For a library that loads the items of a loop: a resume goes on at the saved item, and loads none again."""
 
-from taskgraph.loop.state.adapter import Cursor
-from taskgraph.loop.state.for_adapters import lacks_position, register_cursor
-from taskgraph.loop.state.sources import SourceParts, innermost
+from taskgraph.state.adapter import Cursor
+from taskgraph.state.for_adapters import lacks_position, register_cursor
+from taskgraph.state.sources import SourceParts, innermost
 
 __all__ = [
     "Cursor",

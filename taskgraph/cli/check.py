@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from taskgraph.backends.driver_source import shows_steps
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.run import program
 from taskgraph.cli.times import Seconds
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
 from taskgraph.record.words import counted
+from taskgraph.system.driver_source import shows_steps
 from taskgraph.testing.as_found import files_as_found
 from taskgraph.testing.check import Check, CheckRecord, Difference, Findings
 

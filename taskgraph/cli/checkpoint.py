@@ -10,16 +10,16 @@ from pathlib import Path
 
 import click
 
-from taskgraph.backends.checkpoint_file import LOOP
-from taskgraph.backends.checkpoint_store import CheckpointStore, jobs_at
-from taskgraph.backends.checkpoint_values import bytes_of, describe, leaves
+from taskgraph.checkpoints.file import LOOP
+from taskgraph.checkpoints.heartbeat import find_live, first_heartbeat
+from taskgraph.checkpoints.loading import load_checkpoint
+from taskgraph.checkpoints.reading import Values, read_summary
+from taskgraph.checkpoints.store import CheckpointStore, jobs_at
+from taskgraph.checkpoints.values import bytes_of, describe, leaves
 from taskgraph.cli.export import arrays_of, writer_of
 from taskgraph.config import JOB_NAME
 from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError, UsageError
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of, rewound
-from taskgraph.runtime.checkpoints.heartbeat import find_live, first_heartbeat
-from taskgraph.runtime.checkpoints.loading import load_checkpoint
-from taskgraph.runtime.checkpoints.values import Values, read_summary
 
 _MOST_ROWS = 30
 

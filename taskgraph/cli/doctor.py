@@ -12,7 +12,7 @@ import click
 
 from taskgraph.cli.run import LAUNCHER, ULFM
 from taskgraph.errors import TaskgraphError
-from taskgraph.runtime.supervisor.launch import Launch
+from taskgraph.launch.supervisor.launch import Launch
 
 
 @click.command(

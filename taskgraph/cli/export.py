@@ -11,8 +11,8 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.checkpoints.reading import Values
 from taskgraph.errors import UsageError
-from taskgraph.runtime.checkpoints.values import Values
 
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 

@@ -2,7 +2,7 @@
 
 The script may empty its files in its first line, so this is decided before any rank starts, from the environment and
 from the options that the source shows. A program with `taskgraph.steps` that computes its options decides for itself
-(`taskgraph.loop.steps.already_finished`).
+(`taskgraph.steps_loop.already_finished`).
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from taskgraph.backends.checkpoint_place import locate
-from taskgraph.backends.driver_source import arguments_of, shows_steps, source_of
+from taskgraph.checkpoints.place import locate
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.loop.resume.finished import FinishedRun, Origin
-from taskgraph.loop.resume.provenance import describe_command, digest_of_file
+from taskgraph.resume.finished import FinishedRun, Origin
+from taskgraph.resume.provenance import describe_command, digest_of_file
+from taskgraph.system.driver_source import arguments_of, shows_steps, source_of
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ class IdempotentCommand:
 
     @classmethod
     def of(cls, program: Sequence[str], environ: Mapping[str, str], config: Config) -> IdempotentCommand:
-        """Describe a command that is about to run, given its `taskgraph.backends.driver_source.shown_config`."""
+        """Describe a command that is about to run, given its `taskgraph.system.driver_source.shown_config`."""
         driver, *modules = map(os.path.abspath, source_of(program))
         run = secrets.token_hex(8)
         paths = {"__main__": driver} | {path: path for path in modules}

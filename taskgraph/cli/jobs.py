@@ -11,15 +11,15 @@ from pathlib import Path
 
 import click
 
-from taskgraph.backends.record_place import RECORD, RecordPlace
 from taskgraph.config import JOB_NAME, from_environment
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.record.commands import Answer, Verb
 from taskgraph.record.format import decode, loads
 from taskgraph.record.model import Record
 from taskgraph.record.words import duration, printable
-from taskgraph.runtime.host.user_directory import shared_memory
-from taskgraph.runtime.watch.places import live_places
+from taskgraph.system.user_directory import shared_memory
+from taskgraph.watch.places import live_places
+from taskgraph.watch.record_place import RECORD, RecordPlace
 
 JOB = click.argument("job", required=False)
 JOB_HELP = (

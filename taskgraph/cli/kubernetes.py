@@ -12,18 +12,18 @@ from typing import Any, TypeVar
 
 import click
 
-from taskgraph.backends.kubernetes import spelling
-from taskgraph.backends.kubernetes.identity import FIELDS
-from taskgraph.backends.kubernetes.manifest import VOLUME, Workload, as_yaml, objects
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.run import program
 from taskgraph.cli.times import Seconds
 from taskgraph.config import PREFIX, Config
 from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.launch.kubernetes import spelling
+from taskgraph.launch.kubernetes.identity import FIELDS
+from taskgraph.launch.kubernetes.manifest import VOLUME, Workload, as_yaml, objects
+from taskgraph.launch.pod.main import run_pod
+from taskgraph.launch.pod.plan import PodPlan
 from taskgraph.notices import say
 from taskgraph.protocol.pods import FAILED
-from taskgraph.runtime.pod.main import run_pod
-from taskgraph.runtime.pod.plan import PodPlan
 
 T = TypeVar("T")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from taskgraph.console.log import name_warnings
-from taskgraph.program.garbage import while_importing
+from taskgraph.garbage import while_importing
+from taskgraph.watch.console.log import name_warnings
 
 _MODULES = {
     "chaos": "taskgraph.cli.chaos",

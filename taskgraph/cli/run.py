@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from taskgraph.backends import slurm
-from taskgraph.backends.driver_source import shown_config
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import refuse_unknown
 from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.launch.supervisor.standard_output import relayed_output
+from taskgraph.launch.supervisor.supervisor import Supervisor
 from taskgraph.notices import say
 from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.runtime.supervisor.launch import Launch
-from taskgraph.runtime.supervisor.standard_output import relayed_output
-from taskgraph.runtime.supervisor.supervisor import Supervisor
+from taskgraph.system import slurm
+from taskgraph.system.driver_source import shown_config
 
 if TYPE_CHECKING:
     from taskgraph.cli.idempotent import IdempotentCommand

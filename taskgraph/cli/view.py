@@ -14,12 +14,12 @@ from rich.table import Table
 from rich.text import Text
 
 from taskgraph.cli.jobs import Found
-from taskgraph.console.closing import shares
 from taskgraph.record import words
 from taskgraph.record.model import RankRecord, Record, Times
 from taskgraph.record.stragglers import Stragglers, find_stragglers
 from taskgraph.record.words import counted, duration, percent, printable
 from taskgraph.spelling import size
+from taskgraph.watch.console.closing import shares
 
 WIDTH = 160
 """How wide a view may be that goes to no terminal."""

@@ -11,15 +11,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from taskgraph.backends.checkpoint_place import locate, without_login
-from taskgraph.backends.etcd_server import find_etcd
-from taskgraph.backends.hostfile import HostOptions
+from taskgraph.checkpoints.place import locate, without_login
 from taskgraph.config import from_environment
 from taskgraph.doctor.facts import Facts, HostFacts, NetworkLink
 from taskgraph.doctor.probe import MARK, STEPS
 from taskgraph.errors import TaskgraphError
-from taskgraph.runtime.host.user_directory import filesystem_of
-from taskgraph.runtime.supervisor.launch import Launch
+from taskgraph.etcd.server import find_etcd
+from taskgraph.launch.hostfile import HostOptions
+from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.system.user_directory import filesystem_of
 
 LIMIT_S = 120.0
 _OF_A_JOB = ("CHECKPOINT", "CHECKPOINT_EVERY", "NAME", "NUM_TASKS", "RESUME", "FAULTS", "BACKUPS")

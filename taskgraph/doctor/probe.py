@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 import psutil
 
-from taskgraph.backends.checkpoint_place import locate
-from taskgraph.backends.network import fast_devices
+from taskgraph.checkpoints.place import locate
 from taskgraph.doctor.facts import HostFacts, NetworkLink
-from taskgraph.loop.run.api import run
-from taskgraph.loop.run.comm import communicator
-from taskgraph.runtime.host.user_directory import SHARED_MEMORY, filesystem_of, shared_memory
+from taskgraph.run_loop.api import run
+from taskgraph.run_loop.comm import communicator
+from taskgraph.system.network import fast_devices
+from taskgraph.system.user_directory import SHARED_MEMORY, filesystem_of, shared_memory
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Comm, Intracomm

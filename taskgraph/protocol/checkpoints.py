@@ -98,7 +98,7 @@ class Manifest:
         Orders the runs of format 1: when their origin began, and how many runs have continued it.
     revision
         Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
-        ``checkpoint=`` names (`taskgraph.backends.checkpoint_place`).
+        ``checkpoint=`` names (`taskgraph.checkpoints.place`).
     after_error
         Whether it was written because an error has ended the job.
     """

@@ -11,7 +11,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.program.graph import TaskGraph
+from taskgraph.protocol.graph import TaskGraph
 
 _REMEMBERED = 1000
 """How many graphs the root remembers as valid."""

@@ -1,7 +1,7 @@
 """The state machine of one rank: events in, actions out.
 
 `Member` decides what the main thread of a rank does about generations, commits and snapshots. The worker
-(`taskgraph.runtime.worker.worker`) reports events and executes the actions.
+(`taskgraph.engine.worker.worker`) reports events and executes the actions.
 
 Rule 1: between two generations a rank only waits, for the next decision or for the end.
 Rule 2: an epoch begins when the one before is committed and its snapshot, if one is due, is complete.

@@ -39,7 +39,7 @@ class Topic(IntEnum):
     ASK = 4
     """To the children: answer with `COMPOSED` once the epoch is composed."""
     COMPOSED = 5
-    """To the root: what the tasks of a rank have composed (`runtime.worker.composing`)."""
+    """To the root: what the tasks of a rank have composed (`engine.worker.composing`)."""
     WATERMARKS_UP = 6
     """To the parent: the watermarks of a subtree between two commits (`commit.Watermarks`)."""
     WATERMARKS_DOWN = 7

@@ -46,7 +46,7 @@ class PodRun:
     Attributes
     ----------
     supervisor_id, has_state
-        As in `taskgraph.runtime.host.supervised.SupervisedAttempt`.
+        As in `taskgraph.system.supervised.SupervisedAttempt`.
     attempt
         The highest number of an attempt that was launched.
     ranks

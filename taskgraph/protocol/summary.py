@@ -25,7 +25,7 @@ class Summary:
     table, parts
         The number of the part with the table, or None; and those of the parts that the table refers to.
     origin
-        What the run was started from (`taskgraph.loop.resume.provenance`).
+        What the run was started from (`taskgraph.resume.provenance`).
     """
 
     step: int | None = None

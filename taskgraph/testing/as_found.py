@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from taskgraph.backends.preload import LIBRARY
-from taskgraph.loop.steps.outputs.journal import FileJournal
-from taskgraph.loop.steps.outputs.places import OUTER, directory_of_check
-from taskgraph.loop.steps.outputs.recorder import FileRecorder
-from taskgraph.loop.steps.outputs.report import listed, shown
-from taskgraph.loop.steps.outputs.scope import scope
+from taskgraph.launch.preload import LIBRARY
+from taskgraph.outputs.journal import FileJournal
+from taskgraph.outputs.places import OUTER, directory_of_check
+from taskgraph.outputs.recorder import FileRecorder
+from taskgraph.outputs.report import listed, shown
+from taskgraph.outputs.scope import scope
 
 log = logging.getLogger(__name__)
 

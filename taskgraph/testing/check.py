@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
-from taskgraph.runtime.state.samples import Sample
+from taskgraph.snapshots.samples import Sample
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
 _SHOWN_BYTES = 4000
@@ -24,7 +24,7 @@ _END_S = 5.0
 
 
 class CheckRecord(NamedTuple):
-    """What the processes of one run have recorded (`taskgraph.runtime.checkpoints.check`).
+    """What the processes of one run have recorded (`taskgraph.checkpoints.check`).
 
     Attributes
     ----------

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.program.canonical import Leaf, ValueKind, encoded
-from taskgraph.program.objects import Incomparable, leaves_of
+from taskgraph.tasks.canonical import Leaf, ValueKind, encoded
+from taskgraph.tasks.objects import Incomparable, leaves_of
 from taskgraph.testing.printed import of_program
 
 _SHOWN = 3

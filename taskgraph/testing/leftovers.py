@@ -18,9 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from taskgraph.backends.files import read_process
-from taskgraph.backends.mpi_files import lone_sessions
-from taskgraph.backends.processes import alive
+from taskgraph.system.files import read_process
+from taskgraph.system.mpi_files import lone_sessions
+from taskgraph.system.processes import alive
 
 MARKER = "SPMD_JOB"
 """Name of the environment variable. It does not begin with ``TASKGRAPH_``, which is reserved for options."""

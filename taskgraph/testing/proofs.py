@@ -16,7 +16,7 @@ from typing import Any
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.ending import without_result
 from taskgraph.protocol.faults import Fault, parse
-from taskgraph.runtime.state.samples import ProvenContent
+from taskgraph.snapshots.samples import ProvenContent
 from taskgraph.testing.differences import Differences, in_values
 
 _LOST = "all copies of task "

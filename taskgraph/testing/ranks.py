@@ -8,20 +8,20 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, cast, overload
 
+from taskgraph.engine.site import HERE
+from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Rank
 from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.placement import assign
-from taskgraph.runtime.probes.injection import refuse_in_one_process
-from taskgraph.runtime.start.site import HERE
-from taskgraph.runtime.state.snapshot_interface import NoSnapshots
-from taskgraph.runtime.worker.control import NoControl
-from taskgraph.runtime.worker.worker import Worker
+from taskgraph.rank.probes.injection import refuse_in_one_process
+from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.testing.functions import run_function
 from taskgraph.testing.loopback import Loopback, LoopbackTransport
 
 if TYPE_CHECKING:
-    from taskgraph.job import Job
+    from taskgraph.graph.job import Job
 
 
 @overload

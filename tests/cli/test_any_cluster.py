@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 from supervised import LIMIT_S, RING, results, supervised
 
-from taskgraph.backends.network import Device, fast_devices, lost_to_ulfm
 from taskgraph.cli.main import main
+from taskgraph.system.network import Device, fast_devices, lost_to_ulfm
 from taskgraph.testing import spmd
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.errors import UsageError
-from taskgraph.runtime.state.samples import ProvenContent
+from taskgraph.snapshots.samples import ProvenContent
 from taskgraph.testing.chaos import check_command, draws
 from taskgraph.testing.mpirun import command
 from taskgraph.testing.proofs import Comparison, judge, read

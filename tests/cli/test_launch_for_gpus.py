@@ -11,13 +11,13 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from taskgraph.backends import slurm
-from taskgraph.backends.launcher import warn_of_lone_tasks
-from taskgraph.backends.mpi_version import Mpi, identify
-from taskgraph.backends.mpirun import srun_line
-from taskgraph.backends.torchrun import as_under_torchrun
 from taskgraph.cli.main import main
-from taskgraph.runtime.supervisor.launch import Launch
+from taskgraph.launch.mpirun import srun_line
+from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.launch.torchrun import as_under_torchrun
+from taskgraph.system import slurm
+from taskgraph.system.launcher import warn_of_lone_tasks
+from taskgraph.system.mpi_version import Mpi, identify
 
 IN_CONTAINER = {"PATH": os.path.dirname(sys.executable), "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu07"}
 

@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from taskgraph.backends.record_place import RecordPlace
 from taskgraph.cli.jobs import Found
 from taskgraph.cli.main import main
 from taskgraph.cli.view import overview
 from taskgraph.record.format import encode
+from taskgraph.watch.record_place import RecordPlace
 from tests.records import simulated_record
 
 

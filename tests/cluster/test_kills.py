@@ -11,7 +11,7 @@ import pytest
 from batch import Batch, assert_nothing_left, kill_all, ring, undisturbed
 from lab import Lab
 
-from taskgraph.backends.checkpoint_store import CheckpointStore
+from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.protocol.checkpoints import Manifest, Name
 
 KILLS = int(os.environ.get("CLUSTER_KILLS", "20"))

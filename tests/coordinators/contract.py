@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from taskgraph.backends.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
 from taskgraph.errors import CoordinatorError, RunReplaced, RunWiped, UsageError
+from taskgraph.etcd.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
 from taskgraph.protocol.etcd_keys import declare_dead
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 
@@ -37,7 +37,7 @@ def collect(
 
 
 class CoordinatorContract(ABC):
-    """The behavior of a `taskgraph.backends.coordinator.Coordinator`. A subclass supplies `connect`."""
+    """The behavior of a `taskgraph.etcd.coordinator.Coordinator`. A subclass supplies `connect`."""
 
     @pytest.fixture
     @abstractmethod

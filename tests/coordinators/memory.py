@@ -6,7 +6,6 @@ import time
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 
-from taskgraph.backends.coordinator import KeyEvent, Reachable, Resync, Unreachable
 from taskgraph.errors import (
     CoordinatorError,
     CoordinatorFull,
@@ -15,6 +14,7 @@ from taskgraph.errors import (
     RunWiped,
     UsageError,
 )
+from taskgraph.etcd.coordinator import KeyEvent, Reachable, Resync, Unreachable
 from taskgraph.protocol.etcd_keys import HOSTS, RUN
 from tests.coordinators.memory_store import MemoryStore
 
@@ -22,7 +22,7 @@ __all__ = ["MemoryCoordinator", "MemoryStore"]
 
 
 class MemoryCoordinator:
-    """A `taskgraph.backends.coordinator.Coordinator` on a `MemoryStore`.
+    """A `taskgraph.etcd.coordinator.Coordinator` on a `MemoryStore`.
 
     Parameters
     ----------

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from taskgraph.backends.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
 from taskgraph.errors import CoordinatorError
+from taskgraph.etcd.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
 
 
 @dataclass(slots=True)

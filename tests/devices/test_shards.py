@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph.backends.checkpoint_values import numbers_in, ranges_of
+from taskgraph.checkpoints.values import numbers_in, ranges_of
 from tests.devices.build import IS_REAL
 from tests.scripts import survives
 

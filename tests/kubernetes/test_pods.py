@@ -15,9 +15,9 @@ BOTH_LOOPS = pytest.mark.parametrize("program", ["loop.py", "steps.py"])
 # Runs in a pod. It makes credentials of its own, but trusts the agent, so that the refusal is the agent's.
 STRANGER = """
 import json, os, pathlib, ssl, sys
-from taskgraph.backends.kubernetes.identity import PORT, SECRET
-from taskgraph.backends.kubernetes.link import CREDENTIALS, Link
-from taskgraph.backends.tls import sign_for_peers
+from taskgraph.launch.kubernetes.identity import PORT, SECRET
+from taskgraph.launch.kubernetes.link import CREDENTIALS, Link
+from taskgraph.etcd.tls import sign_for_peers
 
 other = pathlib.Path("/tmp")
 for name, pem in zip(CREDENTIALS, [(SECRET / "ca.crt").read_bytes(), *sign_for_peers()[1:]]):

@@ -18,18 +18,18 @@ from taskgraph import trace
 from taskgraph._native.channel import Pump
 from taskgraph._native.committer import COMMITTED, LEFT, NOT_DONE, Committer
 from taskgraph._native.fast_commit import FastCommit
-from taskgraph.backends.commit_record import CommitRecords
-from taskgraph.backends.slot_file import Form
-from taskgraph.backends.slots import Refusal, SlotDir
-from taskgraph.backends.snapshot_writer import SnapshotWriter
 from taskgraph.errors import EpochAborted
 from taskgraph.protocol.commit import Commit, Contribution
 from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.protocol.messages import Copy, Topic
 from taskgraph.protocol.replication import SLOTS
 from taskgraph.protocol.tree import tree_place
-from taskgraph.runtime.state.copies import decode_copy, encode_copy
-from taskgraph.runtime.state.notes import END_BITS, committed_called_of, exit_status_of
+from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.copies import decode_copy, encode_copy
+from taskgraph.snapshots.notes import END_BITS, committed_called_of, exit_status_of
+from taskgraph.snapshots.slot_file import Form
+from taskgraph.snapshots.slots import Refusal, SlotDir
+from taskgraph.snapshots.snapshot_writer import SnapshotWriter
 
 GENERATION = 3
 

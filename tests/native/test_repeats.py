@@ -13,10 +13,10 @@ from jobs import run
 import taskgraph as tg
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.repeats import QuickContext
-from taskgraph.program.codec import Codec
-from taskgraph.program.context import Context
-from taskgraph.program.topology import Static
-from taskgraph.runtime.worker.composing import ChannelEnds
+from taskgraph.engine.worker.composing import ChannelEnds
+from taskgraph.graph.topology import Static
+from taskgraph.tasks.codec import Codec
+from taskgraph.tasks.context import Context
 
 TASKS, ME = 4, 1
 

@@ -6,13 +6,13 @@ import sys
 import traceback
 from functools import partial
 
-from taskgraph.backends.mpi import open_communicator, open_transport
-from taskgraph.job import Job
+from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.worker import Worker
+from taskgraph.graph.job import Job
 from taskgraph.protocol import decision
 from taskgraph.protocol.placement import assign
-from taskgraph.runtime.state.snapshot_interface import NoSnapshots
-from taskgraph.runtime.worker.control import NoControl
-from taskgraph.runtime.worker.worker import Worker
+from taskgraph.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.system.mpi import open_communicator, open_transport
 
 
 def start(job: Job) -> int:

@@ -27,10 +27,10 @@ from random_files import IS_PRELOADED, NAMES, change, tree
 from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.loop.state import audit
-from taskgraph.loop.steps.outputs import leader, report, trimming
-from taskgraph.loop.steps.outputs.files import OutputFiles
-from taskgraph.loop.steps.outputs.journal import HOME
+from taskgraph.outputs import leader, report, trimming
+from taskgraph.outputs.files import OutputFiles
+from taskgraph.outputs.journal import HOME
+from taskgraph.state import audit
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60
 KILLED, STOPPED, FAILED = 9, 75, 3

@@ -9,11 +9,11 @@ import numpy as np
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
 from taskgraph._native.mpi_transport import MpiTransport
-from taskgraph.backends.mpi import open_communicator
-from taskgraph.backends.transport import Handlers
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import ChannelId
-from taskgraph.program.codec import Codec
+from taskgraph.system.mpi import open_communicator
+from taskgraph.system.transport import Handlers
+from taskgraph.tasks.codec import Codec
 
 LARGE = 1 << 22
 LIMIT_S = 20.0

@@ -9,8 +9,8 @@ import sys
 import time
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1] / "loop/corpus/site-packages"))
-sys.path.append(str(Path(__file__).parents[1] / "loop/corpus/within_libraries"))
+sys.path.append(str(Path(__file__).parents[1] / "state/corpus/site-packages"))
+sys.path.append(str(Path(__file__).parents[1] / "state/corpus/within_libraries"))
 
 import stateful
 from classes import classes  # noqa: F401

@@ -9,18 +9,18 @@ import os
 import sys
 from pathlib import Path
 
-from taskgraph.backends.etcd import EtcdCoordinator
-from taskgraph.backends.mpi_files import mpi_files
-from taskgraph.backends.processes import Process
-from taskgraph.backends.rank_status import RankStatusTable
+from taskgraph.engine.host.etcd_file import wait_for_etcd
+from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.host.roster import add_rank, leave
+from taskgraph.engine.keeper.guard import KeeperGuard
+from taskgraph.engine.sidecar.sidecar import Sidecar
+from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import SidecarId
 from taskgraph.protocol.ending import Ending
-from taskgraph.runtime.host.directory import HostDir
-from taskgraph.runtime.host.etcd_file import wait_for_etcd
-from taskgraph.runtime.host.keeper_spec import KeeperSpec
-from taskgraph.runtime.host.roster import add_rank, leave
-from taskgraph.runtime.keeper.guard import KeeperGuard
-from taskgraph.runtime.sidecar.sidecar import Sidecar
+from taskgraph.system.host_directory import HostDir
+from taskgraph.system.mpi_files import mpi_files
+from taskgraph.system.processes import Process
+from taskgraph.system.rank_status import RankStatusTable
 
 LIMIT_S = 20.0
 

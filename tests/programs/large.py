@@ -9,8 +9,8 @@ import sys
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.loop.steps import stride
 from taskgraph.protocol import pacing
+from taskgraph.steps_loop import stride
 
 pacing.WORK_PER_COST = 2
 stride.MEETING_S = 0.05

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from taskgraph import trace
 from taskgraph.config import Config
-from taskgraph.loop.state import audit
-from taskgraph.loop.steps.outputs import trimming
-from taskgraph.loop.steps.outputs.files import OutputFiles
-from taskgraph.loop.steps.outputs.journal import HOME
+from taskgraph.outputs import trimming
+from taskgraph.outputs.files import OutputFiles
+from taskgraph.outputs.journal import HOME
+from taskgraph.state import audit
 
 STEPS, KILLED = 30, 9
 NAMES = ["a", "b c", "d/e", "d/f;\n%", "g/e", "g/h"]

@@ -18,7 +18,7 @@ from taskgraph.protocol.checkpoints import (
     next_boundary,
     to_remove,
 )
-from tests.checkpoints import OTHER, RUN, manifest_of
+from tests.checkpointed import OTHER, RUN, manifest_of
 
 
 def of(boundary, run=RUN, generation=0, **rest):

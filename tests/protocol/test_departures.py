@@ -7,9 +7,9 @@ import inspect
 
 import pytest
 
-from taskgraph.loop.cpython.flow import last_exit
 from taskgraph.protocol.departures import BY_EXCEPTION, Counters, Departure, function_id
 from taskgraph.protocol.stacks import Frame, threads_of
+from taskgraph.state.cpython.flow import last_exit
 
 LINES = {11: "if lost: break", 12: "error = comm.allreduce(error)", 13: "save(u)", 14: "if done: break", 15: "solve()"}
 

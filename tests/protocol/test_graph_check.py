@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.ids import ChannelId
-from taskgraph.program.graph import Ends, TaskGraph
+from taskgraph.protocol.graph import Ends, TaskGraph
 from taskgraph.protocol.graph_check import Composition, GraphCheck, Question
 
 FINGERPRINT, GRAPH = Question

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.backends.mpirun import srun_line
 from taskgraph.config import Placement
 from taskgraph.ids import SidecarId
+from taskgraph.launch.mpirun import srun_line
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.ending import Ending

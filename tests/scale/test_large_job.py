@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.backends.etcd_server import find_etcd
+from taskgraph.etcd.server import find_etcd
 from taskgraph.protocol.ending import STOPPED_EARLY
 from tests.cluster.lab import ROOT, Lab, cluster
 from tests.scale import ring

@@ -1,6 +1,6 @@
 """Simulated checkpoints: written from snapshots that are kept for them, and stored where nothing is ever lost.
 
-As in `taskgraph.runtime.checkpoints.writer`, all ranks know the first checkpoint boundary of a generation. Later ones
+As in `taskgraph.checkpoints.writer`, all ranks know the first checkpoint boundary of a generation. Later ones
 are requested, and a rank that receives the request too late makes the checkpoint fail. A file is written some time
 after its boundary is safe, the manifest some time after the last file, and the key in etcd some time after that. The
 writer may die between any two of these steps.

@@ -2,7 +2,7 @@
 
 If a schedule kills etcd, it behaves like a single member before version 3.5.5. Such a member answers clients and
 notifies watchers before a write is in its log, so it may forget the write when it restarts. A sidecar trusts an answer
-only once a read that started afterwards has been answered (`taskgraph.backends.etcd_channel`, `etcd_watch`). The
+only once a read that started afterwards has been answered (`taskgraph.etcd.channel`, `etcd_watch`). The
 simulation treats both as one event. Only tombstones and inventories are delivered earlier (`etcd_keys.is_put_back`).
 """
 

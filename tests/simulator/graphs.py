@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from taskgraph.engine.worker.composing import Composing
 from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId
-from taskgraph.program.channel import channel_key
-from taskgraph.program.graph import Ends, TaskGraph
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.graph import Ends, TaskGraph
 from taskgraph.protocol.messages import Topic
-from taskgraph.runtime.worker.composing import Composing
+from taskgraph.tasks.channel import channel_key
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:

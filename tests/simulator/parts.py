@@ -6,11 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
+from taskgraph.engine.sidecar import job_end
 from taskgraph.ids import SidecarId
 from taskgraph.protocol.failover import Failover, Over
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, SnapshotId
 from taskgraph.protocol.member import Member
-from taskgraph.runtime.sidecar import job_end
 
 
 @dataclass(slots=True, eq=False)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from taskgraph.engine.sidecar import job_end
 from taskgraph.protocol import etcd_keys, failover
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import JobEvent, Write, decode_deleted_key
 from taskgraph.protocol.failover import HostState
 from taskgraph.protocol.inventory import SnapshotRange
 from taskgraph.protocol.tombstone import Evidence
-from taskgraph.runtime.sidecar import job_end
 from tests.simulator.parts import Sidecar
 from tests.simulator.schedules import Moment
 

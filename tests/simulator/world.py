@@ -9,13 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 from taskgraph._native.fast_commit import FastCommit
+from taskgraph.engine.sidecar import job_end
 from taskgraph.ids import SidecarId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.member import FastMember
 from taskgraph.protocol.placement import assign
-from taskgraph.runtime.sidecar import job_end
 from tests.simulator.checkpoints import Checkpoints
 from tests.simulator.checks import Checks, Violation
 from tests.simulator.etcd import Etcd

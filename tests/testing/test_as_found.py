@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.backends.preload import LIBRARY
+from taskgraph.launch.preload import LIBRARY
 from taskgraph.testing.as_found import files_as_found
 from tests.scripts import LIMIT_S, write
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from taskgraph.errors import UsageError
-from taskgraph.program.canonical import leaves
+from taskgraph.tasks.canonical import leaves
 from taskgraph.testing.differences import Differences, in_file, in_printed, in_values
 from taskgraph.testing.outputs import Outputs
 

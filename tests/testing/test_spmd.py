@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.backends.mpi_files import lone_sessions
-from taskgraph.backends.mpi_version import Mpi
-from taskgraph.backends.mpirun import Launcher
 from taskgraph.errors import UsageError
-from taskgraph.runtime.supervisor.attempt import Attempt
+from taskgraph.launch.mpirun import Launcher
+from taskgraph.launch.supervisor.attempt import Attempt
+from taskgraph.system.mpi_files import lone_sessions
+from taskgraph.system.mpi_version import Mpi
 from taskgraph.testing import spmd
 from taskgraph.testing.leftovers import MARKER, abandoned, end_all, leftovers, processes
 from taskgraph.testing.mpirun import command, environment
 
-# A job of taskgraph's sets the variable itself (taskgraph.backends.mpi): it spares a start of MPI a second.
+# A job of taskgraph's sets the variable itself (taskgraph.system.mpi): it spares a start of MPI a second.
 HELLO = """
     import os, sys
     os.environ["OMPI_MCA_btl"] = "^ofi"
@@ -177,7 +177,7 @@ def test_what_others_make_meanwhile_is_left_alone_although_nobody_has_it_open():
 def test_a_directory_belongs_to_the_job_of_its_owner():
     code = """
         import signal
-        from taskgraph.runtime.supervisor.attempt import Attempt
+        from taskgraph.launch.supervisor.attempt import Attempt
         print("made", Attempt.begin().directory, flush=True)
         signal.pause()
     """

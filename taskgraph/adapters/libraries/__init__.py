@@ -1,0 +1,12 @@
+"""All that taskgraph knows of other libraries.
+
+Each file is named after one, and is loaded when that is imported. Those that begin with an underscore are shared by
+several. It may import what `adapters` may, the files of `adapters`, and its other folders that do not import this one.
+Read `emcee.py` first.
+"""
+
+from taskgraph.state.adapter import load_with, offer, offer_package
+
+offer_package(__name__, __path__)
+offer("pytorch_lightning", f"{__name__}.lightning")
+load_with("torch")  # the workers of a loader may start before the first loop

@@ -1,0 +1,73 @@
+"""JAX: an array returns to its devices, with its sharding. What `jax.jit` returns only calls a function.
+
+Tested with 0.10.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.adapters import Reduced, declare
+from taskgraph.adapters.arrays import ArrayContent, Readable, register_arrays
+from taskgraph.errors import UsageError
+
+jax: Any = import_module("jax")
+
+
+class _Piece(Readable):
+    """The part of an array on one device."""
+
+    def __init__(self, shard: Any) -> None:
+        self._data = shard.data
+        self.device, self.address, self.nbytes = (
+            str(shard.device),
+            shard.data.unsafe_buffer_pointer(),
+            shard.data.nbytes,
+        )
+
+    def _read_into(self, target: NDArray[np.uint8]) -> None:
+        target[:] = np.asarray(self._data).reshape(-1).view(np.uint8)
+
+
+def _reduce_array(array: Any) -> Reduced | None:
+    """Return how to make an array again. JAX's own pickle puts it on the default device."""
+    if array.is_deleted() or not array.committed or not array.size:
+        return None
+    pieces: dict[str, ArrayContent] = {}  # replicas are saved once
+    shards = [
+        (one.device, pieces.setdefault(str(one.index), ArrayContent(_Piece(one)))) for one in array.addressable_shards
+    ]
+    return _array, (array.shape, array.dtype, array.weak_type, array.sharding, shards)
+
+
+def _array(shape: tuple[int, ...], dtype: Any, is_weak: bool, sharding: Any, shards: list[tuple[Any, Any]]) -> Any:
+    pieces = []
+    for device, data in shards:
+        own = data.copy() if isinstance(data, Readable) else np.array(data)  # on the CPU JAX would keep a view
+        pieces.append(jax.device_put(own.view(dtype).reshape(sharding.shard_shape(shape)), device))
+    array = jax.make_array_from_single_device_arrays(shape, sharding, pieces)
+    array.aval = array.aval.update(weak_type=is_weak)
+    return array
+
+
+def _device(platform: str, number: int) -> Any:
+    for device in jax.devices(platform):
+        if device.id == number:
+            return device
+    raise UsageError(
+        f"the saved state has arrays on device {number} of {platform}, and JAX has {jax.devices(platform)}"
+    )
+
+
+def _uses_devices() -> bool:
+    return bool(jax._src.xla_bridge.backends_are_initialized() and jax.default_backend() != "cpu")
+
+
+declare(lambda cls: cls.__name__ == "PjitFunction", caller=True)
+declare(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), reduce_state=_reduce_array)
+declare("jax.Device", reduce=lambda device: (_device, (device.platform, device.id)))
+register_arrays(uses_devices=_uses_devices)

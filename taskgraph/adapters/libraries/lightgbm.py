@@ -1,0 +1,17 @@
+"""LightGBM: a copy of a booster lacks its training data.
+
+Tested with 4.7.
+"""
+
+from __future__ import annotations
+
+from taskgraph.adapters import declare
+
+
+def _refuse(value: object) -> str | None:
+    if "train_set" not in getattr(value, "__dict__", ()):
+        return None
+    return "a booster, whose copies cannot be trained on: use lightgbm.train(..., init_model=booster)"
+
+
+declare(lambda cls: cls.__module__ == "lightgbm.basic", refuse=_refuse)

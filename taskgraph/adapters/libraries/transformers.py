@@ -1,0 +1,107 @@
+"""`taskgraph.protect` for `transformers.Trainer`, tested with 5.27. A step is one of the optimizer.
+
+The trainer sets itself up, and is then restored in place. Its own resume would lose the sum of the losses, the
+attributes of callbacks, and the random numbers of a collator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from taskgraph.adapters import declare, require, wrap, wrapped
+from taskgraph.errors import UsageError
+from taskgraph.state.register import Marker, register, scratch
+
+_NEEDED = "_run_epoch", "_finalize_training", "_load_rng_state", "get_resumed_dataloader", "get_batch_samples"
+_MADE_AGAIN = "accelerator", "args", "train_dataset", "eval_dataset", "processing_class", "_memory_tracker"
+
+
+class _Training:
+    """One call of `Trainer.train`. Its methods wrap those of the trainer."""
+
+    def __init__(self, trainer: Any, steps: Callable[..., Marker], ending: ExitStack) -> None:
+        self._trainer, self._steps, self._ending = trainer, steps, ending
+        self._marker: Marker | None = None
+        self._is_behind = self._is_fresh = self._has_ended = False
+
+    def _restore(self, loader: Any) -> None:
+        from taskgraph.adapters.libraries._replay import Epoch
+
+        trainer = self._trainer
+        for one in (loader, *(getattr(trainer, name, None) for name in _MADE_AGAIN)):
+            if one is not None:
+                scratch(one)
+        self._epoch = Epoch([loader])
+        marker = self._steps(None, epoch=vars(self._epoch), scaler=trainer.accelerator.scaler)
+        self._marker = self._ending.enter_context(marker)
+        step = next(marker, None)
+        self._has_ended, self._is_fresh, self._is_behind = step is None, step == 0, True
+
+    def run_epoch(self, plain: Callable[..., None], **call: Any) -> None:
+        if self._marker is None:
+            self._restore(call["train_dataloader"])
+        if self._has_ended:
+            self._trainer.control.should_training_stop = True
+        elif not self._is_behind or self._is_fresh:
+            self._epoch.begin(call["epoch"])
+            plain(**call)
+        elif call["epoch"] == self._epoch.number:
+            self._resume_epoch(plain, call)
+
+    def _resume_epoch(self, plain: Callable[..., None], call: dict[str, Any]) -> None:
+        trainer, loader = self._trainer, call["train_dataloader"]
+        skipped = call["steps_trained_in_current_epoch"] * (call["epoch"] == call["epochs_trained"])
+        if skipped:  # by the trainer's own resume
+            loader = trainer.get_resumed_dataloader(loader, skipped)
+        done = skipped + self._epoch.fetches * trainer.args.gradient_accumulation_steps
+        place = {"epochs_trained": call["epoch"], "steps_trained_in_current_epoch": done, "resume_from_checkpoint": ""}
+        with wrapped(trainer, get_resumed_dataloader=lambda *_: loader, _load_rng_state=lambda *_: None):
+            plain(**call | place)
+
+    def on_epoch_begin(self, plain: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+        return control if self._is_behind else plain(args, state, control)
+
+    def get_batch_samples(self, plain: Callable[..., Any], batches: Iterator[Any], *arguments: Any) -> Any:
+        assert self._marker is not None
+        if self._is_behind:
+            count, self._is_behind = self._trainer.args.gradient_accumulation_steps, False
+            self._epoch.replay(lambda: None, lambda: [next(batches, None) for _ in range(count)])
+        else:
+            next(self._marker)
+        self._epoch.fetch()
+        return plain(batches, *arguments)
+
+    def finalize(self, plain: Callable[..., Any], *arguments: Any) -> Any:
+        self._ending.close()
+        return plain(*arguments)
+
+
+def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
+    require("transformers 5.27", trainer, *_NEEDED)
+    for name in "deepspeed", "fsdp", "auto_find_batch_size", "ignore_data_skip":
+        if getattr(trainer.args, name, None):
+            raise UsageError(
+                f"tg.protect cannot resume a Trainer with {name}=: leave it out, or use its own checkpoints"
+            )
+
+    def train(plain: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        ending = ExitStack()
+        call = _Training(trainer, steps, ending)
+        with (
+            wrapped(trainer, _run_epoch=call.run_epoch, get_batch_samples=call.get_batch_samples),
+            wrapped(trainer, _finalize_training=call.finalize),
+            wrapped(trainer.callback_handler, on_epoch_begin=call.on_epoch_begin),
+            ending,
+        ):
+            return plain(*arguments, **keywords)
+
+    wrap(trainer, "train", train)
+
+
+register("transformers.trainer.Trainer", protect=_protect)
+# A look into one of these imports hundreds of modules.
+declare("transformers.utils.import_utils._LazyModule", handle=True)
+declare("transformers.models.auto.auto_factory._LazyAutoMapping", handle=True)
+declare("transformers.models.auto.configuration_auto._LazyConfigMapping", handle=True)

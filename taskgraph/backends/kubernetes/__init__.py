@@ -1,1 +1,0 @@
-"""Kubernetes: the manifest of a job, and how its pods reach each other. Nothing here talks to the API server."""

@@ -1,0 +1,195 @@
+"""Manage the checkpoints of a job in the store: complete them, remove old ones, and mark the end of the job."""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import dataclass
+
+from taskgraph.checkpoints.place import without_login
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.config import Config
+from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
+from taskgraph.ids import Epoch
+from taskgraph.protocol.checkpoints import Manifest, Name, base_for_next, inputs_of, number_of, to_remove
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.history import History
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResumePoint:
+    """The state from which a run starts. It is the same on every rank.
+
+    Attributes
+    ----------
+    decision
+        The first decision.
+    run
+        Identity of the run.
+    newest
+        The newest checkpoint, from which later generations may have to resume; None if there is none.
+    is_extended
+        True if `newest` is the final state of a finished run with fewer epochs.
+    useless
+        Checkpoints that have a manifest but are damaged.
+    origin
+        The `Manifest.origin` of the checkpoints that this run writes.
+    """
+
+    decision: Decision
+    run: str
+    newest: Name | None = None
+    is_extended: bool = False
+    useless: tuple[Name, ...] = ()
+    origin: str
+
+    @classmethod
+    def after(
+        cls, manifest: Manifest, decision: Decision, run: str, useless: tuple[Name, ...], is_extended: bool
+    ) -> ResumePoint:
+        """Return the resume point of a run that continues from a checkpoint."""
+        origin = run if is_extended else manifest.origin  # a finished run stays marked as finished
+        return cls(
+            decision=decision,
+            run=run,
+            newest=manifest.name,
+            is_extended=is_extended,
+            useless=useless,
+            origin=origin,
+        )
+
+    def where(self, url: str | None) -> str:
+        """Describe the location of `newest` for the user."""
+        shown = without_login(str(url))
+        return f"{shown}, the final state of a shorter run" if self.is_extended else shown
+
+
+class CheckpointCatalog:
+    """Writes manifests and removes old checkpoints. Not thread-safe. Its methods raise only `CheckpointError`.
+
+    Parameters
+    ----------
+    run
+        Identity of the run.
+    resume_point
+        The state from which the run started.
+
+    Attributes
+    ----------
+    is_after_error
+        Whether an error is about to end the job.
+    """
+
+    def __init__(self, store: CheckpointStore, config: Config, run: str, resume_point: ResumePoint) -> None:
+        self.store = store
+        self.is_after_error = False
+        self._config = config
+        self._run = run
+        self._resume_point = resume_point
+        self._number: int | None = None
+        self._complete: dict[Name, Manifest] = {}
+        self._written = self._before = resume_point.newest
+        self._unreadable: set[Name] = set()
+        self._reported: set[str] = set()
+
+    @property
+    def newest(self) -> Name | None:
+        """The newest complete checkpoint in the history of this run."""
+        return self._written
+
+    def has(self, boundary: Epoch) -> bool:
+        """Return True if a checkpoint of this boundary, or of a later one, is complete."""
+        return self._written is not None and self._written.boundary >= boundary
+
+    def base(self) -> Name | None:
+        """Return the checkpoint that the next one may build on: one that this process has completed."""
+        newest = None if self._written is None else self._complete.get(self._written)
+        if newest is None or newest.name.run != self._run:
+            return None
+        return base_for_next(newest, self._complete, time.time())
+
+    def complete(
+        self,
+        name: Name,
+        history: History,
+        sizes: tuple[int, ...],
+        *,
+        base: Name | None = None,
+        final: bool = False,
+    ) -> None:
+        """Complete a checkpoint whose files are all written: write its manifest."""
+        if self._number is None:
+            self._look()
+            self._number = number_of(self._run, self._complete.values())
+        manifest = Manifest(
+            job=self.store.job,
+            num_tasks=self._config.num_tasks,
+            name=name,
+            origin=self._resume_point.origin,
+            number=self._number,
+            inputs=inputs_of(self._config),
+            epochs=self._config.epochs,
+            final=final,
+            history=history,
+            written=time.time(),
+            sizes=sizes,
+            base=base if base is not None and self.store.has_changes(name) else None,
+            after_error=self.is_after_error,
+        )
+        self.store.complete(manifest)
+        self._complete[name] = manifest
+        self._before, self._written = self._written, name
+
+    def take_back(self, name: Name) -> None:
+        """Remove the checkpoint that was completed last."""
+        self._written = self._before
+        self._complete.pop(name, None)
+        self.store.remove(name)
+
+    def _look(self) -> list[Name]:
+        """Read new manifests. Return the names of all checkpoints of this user."""
+        there = self.store.names(own=True)
+        for name in there:
+            if name not in self._complete and name not in self._resume_point.useless:
+                try:
+                    manifest = self.store.manifest(name)
+                except (CheckpointDamaged, CheckpointTooNew):
+                    self._unreadable.add(name)
+                    continue
+                if manifest is not None:
+                    self._complete[name] = manifest
+        self._complete = {name: manifest for name, manifest in self._complete.items() if name in there}
+        return there
+
+    def prune(self, busy: Name | None) -> None:
+        """Remove checkpoints that are no longer needed, except `busy`, which is being written."""
+        there = self._look()
+        others = {run: heartbeat for run, heartbeat in self.store.heartbeats().items() if run != self._run}
+        for run in others.keys() - self._reported:  # one of the two was silent for so long that the other began
+            log.warning(
+                "ANOTHER RUN of job %r %s writes its checkpoints to %s as well: give one of them another name. Neither "
+                "removes the checkpoints of the other; the next run of this name resumes from the run that began last",
+                self.store.job,
+                others[run].describe(),
+                self.store.url,
+            )
+        self._reported |= others.keys()
+        finished, keep = self.store.finished(own=True), self._config.keep_checkpoints
+        old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), keep, finished)
+        if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting
+            old += [name for name in self._unreadable.intersection(there) - {*old} if name.run not in others]
+        for name in old:
+            self.store.remove(name)
+            self._complete.pop(name, None)
+        for origin in finished - {manifest.origin for manifest in self._complete.values()}:
+            self.store.forget(origin)
+
+    def end(self, busy: Name | None) -> None:
+        """Mark the job as finished, so that the next run of its name starts from scratch."""
+        if busy is not None:
+            self.store.remove(busy)
+        if self.store.names():
+            self.store.finish(self._resume_point.origin)
+            self.prune(None)

@@ -1,0 +1,247 @@
+"""Show in the checkpoint store that a run is alive, and prevent a second run of the same job beside it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from taskgraph.checkpoints.candidates import ask
+from taskgraph.checkpoints.store import CheckpointStore, user_name
+from taskgraph.config import Config
+from taskgraph.errors import CheckpointError, UsageError
+from taskgraph.protocol.single_run import BEAT_S, Heartbeat, OtherRuns, ProcessSigns, SingleRunCheck, process_signs
+from taskgraph.system.host_directory import machine
+from taskgraph.system.launcher import launchers
+from taskgraph.system.processes import Process, alive
+from taskgraph.system.supervised import SupervisedAttempt
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.1
+_WARN_S = 1.0
+_CLOSE_S = 2.0
+"""How long the end of a run waits for the store to remove its heartbeat, in seconds."""
+
+
+def open_heartbeat(
+    config: Config, run: str, attempt: SupervisedAttempt | None = None, *, alone: bool
+) -> HeartbeatWriter | None:
+    """Return the writer of a run's heartbeat, or None if the job has no checkpoints. It writes nothing yet.
+
+    Parameters
+    ----------
+    run, attempt, alone
+        As in `card_of`.
+
+    Raises
+    ------
+    CheckpointError
+        The kind of filesystem in the URL is not known.
+    """
+    if config.checkpoint is None:
+        return None
+    trusting = config.resume == "require"
+    store = CheckpointStore(config.checkpoint, config.name, trusting=trusting, patience_s=config.checkpoint_timeout_s)
+    return HeartbeatWriter(store, first_heartbeat(run, attempt, alone=alone), attempt)
+
+
+def first_heartbeat(run: str, attempt: SupervisedAttempt | None = None, *, alone: bool) -> Heartbeat:
+    """Return the first heartbeat of a run, written by the calling process.
+
+    Parameters
+    ----------
+    run
+        Identity of the run.
+    attempt
+        The current attempt, if ``taskgraph run`` has launched the job; else None.
+    alone
+        True if the job has only this process.
+    """
+    me = Process.current()
+    supervisor = None if attempt is None else attempt.supervisor()
+    launched_by = () if alone else launchers(me)
+    return Heartbeat(
+        run=run,
+        host=socket.gethostname(),
+        user=user_name(os.geteuid()),
+        since=time.strftime("%Y-%m-%d %H:%M:%S %Z"),
+        machine=machine(),
+        rank=me,
+        launcher=supervisor or (launched_by[-1] if launched_by else None),
+        is_relaunched=supervisor is not None,
+        queued=os.environ.get("SLURM_JOB_ID", ""),
+        restart=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
+    )
+
+
+def find_live(store: CheckpointStore, own: Heartbeat, clock: Callable[[], float] = time.monotonic) -> OtherRuns:
+    """Watch the heartbeats of other runs in a store until one is known to be alive, or all are known to be dead.
+
+    Parameters
+    ----------
+    own
+        The heartbeat of the caller's run, which is ignored.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+
+    def look() -> OtherRuns:
+        others = {run: heartbeat for run, heartbeat in store.heartbeats().items() if run != own.run}
+        return check.check({run: (heartbeat, _signs_of(heartbeat, own)) for run, heartbeat in others.items()}, clock())
+
+    check, since, warned = SingleRunCheck(own), clock(), False
+    while True:
+        seen = ask(store, look)
+        if seen.lives is not None or not seen.waits:
+            return seen
+        if not warned and clock() - since > _WARN_S:
+            warned = True
+            log.warning("checking whether the run of job %r %s is still alive", store.job, seen.waits[0].describe())
+        time.sleep(_POLL_S)
+
+
+def _signs_of(heartbeat: Heartbeat, own: Heartbeat) -> ProcessSigns:
+    """Check the processes of a run, if it has the same user and machine: others may be hidden from this process."""
+    if (heartbeat.machine, heartbeat.user) != (own.machine, own.user):
+        return ProcessSigns.UNKNOWN
+    return process_signs(heartbeat, lambda process: alive(Process(*process)))
+
+
+class HeartbeatWriter:
+    """Writes the heartbeat of a run to the store. A thread of the current root renews it.
+
+    Parameters
+    ----------
+    store
+        The store of the job's checkpoints.
+    heartbeat
+        The first heartbeat of the run.
+    attempt
+        The current attempt, if ``taskgraph run`` has launched the job; else None.
+    clock
+        A monotonic clock, in seconds.
+    """
+
+    def __init__(
+        self,
+        store: CheckpointStore,
+        heartbeat: Heartbeat,
+        attempt: SupervisedAttempt | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.store = store
+        self._heartbeat = heartbeat
+        self._attempt = attempt
+        self._clock = clock
+        self._has_begun = False
+        self._renewed = clock()
+        self._renewing = threading.Lock()
+        self._stop = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def enter(self) -> bool:
+        """Write the heartbeat of the run to the store, after checking that no other run of the job is alive.
+
+        The check takes some seconds if another run may be alive.
+
+        Returns
+        -------
+        bool
+            False if the store cannot be written to. The run may start even so, as it cannot damage anything there.
+
+        Raises
+        ------
+        UsageError
+            Another run of the job is alive, or the bucket does not exist.
+        CheckpointError
+            The heartbeats of other runs cannot be read.
+        """
+        try:
+            ask(self.store, lambda: self.store.write_heartbeat(self._heartbeat))
+        except CheckpointError as error:
+            log.warning("NO CHECKPOINTS for now: %s", error)
+            return False
+        self._start()
+        try:
+            seen = find_live(self.store, self._heartbeat, self._clock)
+            if seen.lives is not None and not self._is_again:  # else the next checkpoint warns of the other run
+                raise UsageError(
+                    f"job {self.store.job!r} is running {seen.lives.describe()}, and writes its checkpoints to "
+                    f"{self.store.url} as well: end that run first, or give this one another name= or checkpoint="
+                )
+            for run in seen.gone:
+                ask(self.store, partial(self.store.remove_heartbeat, run))
+            self.mark_begun()
+            ask(self.store, self._renew)
+        except BaseException:
+            self.close()
+            raise
+        return True
+
+    @property
+    def run(self) -> str:
+        """Identity of the run."""
+        return self._heartbeat.run
+
+    @property
+    def _is_again(self) -> bool:
+        return self._attempt is not None and self._attempt.has_begun_before()
+
+    @property
+    def _will_be_again(self) -> bool:
+        """True if another attempt will follow: the heartbeat then stays, so that no other run begins in between."""
+        return self._heartbeat.is_relaunched and self._attempt is not None and not self._attempt.has_ended
+
+    def mark_begun(self) -> None:
+        """Renew the heartbeat from now on. It says that the run has begun. Called on the root.
+
+        Idempotent. Never waits for the store.
+        """
+        self._has_begun = True
+        self._start()
+
+    def _start(self) -> None:
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="taskgraph-heartbeat", daemon=True)
+            self._thread.start()
+
+    def _run(self) -> None:
+        while not self._stop.wait(BEAT_S):
+            try:
+                self._renew()
+            except CheckpointError as error:
+                log.debug("the heartbeat of the run was not renewed: %s", error)
+        if self._will_be_again:
+            return
+        try:
+            self.store.remove_heartbeat(self._heartbeat.run)
+        except CheckpointError as error:
+            log.debug("the heartbeat of the run was not removed: %s", error)
+
+    def _renew(self) -> None:
+        with self._renewing:
+            now = self._clock()
+            heartbeat = self._heartbeat
+            self._heartbeat = replace(
+                heartbeat,
+                has_begun=self._has_begun,
+                beat=heartbeat.beat + 1,
+                pause_s=round(max(now - self._renewed, 0.9 * heartbeat.pause_s), 1),  # a single long pause decays
+            )
+            self.store.write_heartbeat(self._heartbeat)
+            self._renewed = now
+
+    def close(self) -> None:
+        """Remove the heartbeat from the store, but do not wait for long. Idempotent."""
+        self._stop.set()
+        if self._thread is not None:
+            self._thread.join(_CLOSE_S)

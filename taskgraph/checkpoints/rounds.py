@@ -1,0 +1,386 @@
+"""Decide when checkpoints are written, and complete them. The root of a generation does this, in one round for each.
+
+The root requests a checkpoint of a future boundary through etcd, so that all ranks keep the snapshots of that boundary.
+When the boundary is safe, they write the files of their tasks. The root waits for one file after the other, writes
+the manifest, and announces the checkpoint in etcd. Only one round is in progress at a time. If `checkpoint_every` is a
+number, all ranks know the first boundary of a generation without a request.
+
+A job that is about to end, after a signal (`protocol.stopping`) or an error, does not wait until the boundary is safe.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from taskgraph.checkpoints.catalog import CheckpointCatalog
+from taskgraph.checkpoints.gate import Gate
+from taskgraph.checkpoints.schedule import LIMIT_S, CheckpointSchedule
+from taskgraph.config import Config
+from taskgraph.errors import CheckpointError, CoordinatorError
+from taskgraph.etcd.coordinator import Coordinator
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol import etcd_keys
+from taskgraph.protocol.checkpoints import Name, few, next_boundary
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested, StopRequested
+from taskgraph.protocol.history import History
+from taskgraph.protocol.inventory import CommitPoint
+from taskgraph.protocol.stopping import PATIENCE_S, Amend, Locate, Stop, StopAction, as_it_is, epoch_at
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.05
+AHEAD_S = 0.1
+"""How far ahead a requested boundary must lie at least, in seconds."""
+_AGAIN_S = 1.0
+
+
+def first_wanted(decision: Decision, config: Config) -> CheckpointWanted | None:
+    """Return the first checkpoint of a generation, if all ranks know it without a request; else None."""
+    if config.checkpoint_every == "auto":
+        return None
+    boundary = next_boundary(decision.boundary, 0, config.checkpoint_every)
+    return CheckpointWanted(boundary, decision.generation)
+
+
+def _pause_s(waited_s: float) -> float:
+    """Return how long to wait before the next look for a file."""
+    return min(max(POLL_S, waited_s / 10), 1.0)
+
+
+class CheckpointRounds:
+    """Runs the rounds of checkpoints, in the checkpoint thread. Every rank has one, but only the root uses it.
+
+    Parameters
+    ----------
+    run
+        Identity of the run.
+    catalog
+        The checkpoints in the store.
+    progress
+        Returns the epoch in which this rank is.
+    gate
+        Stops the main thread of the rank at a boundary.
+    clock
+        A monotonic clock, in seconds.
+    locate
+        Says where the job is at a boundary.
+
+    Attributes
+    ----------
+    schedule
+        When the next round is due. The cost of a checkpoint is the time from a safe boundary to a complete checkpoint.
+    ask_end
+        Ends the job. Called when a job that stops early has its checkpoint.
+    amend
+        Has the last word on that ending.
+    asked_for
+        A boundary that the program wants written, or None. Its main thread sets it.
+    on_written, on_failed
+        Called with each complete checkpoint, its cost in seconds and its size; and with why one was given up.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        run: str,
+        catalog: CheckpointCatalog,
+        coordinator: Coordinator,
+        progress: Callable[[], Epoch],
+        gate: Gate,
+        clock: Callable[[], float] = time.monotonic,
+        locate: Locate = epoch_at,
+    ) -> None:
+        self._config = config
+        self._run = run
+        self._catalog = catalog
+        self._coordinator = coordinator
+        self._progress = progress
+        self.gate = gate
+        self._clock = clock
+        self._generation = self._root = -1
+        self._round: CheckpointWanted | None = None
+        self._safe_at: float | None = None
+        self._sizes: dict[TaskId, int] = {}
+        self._unannounced: Name | None = None
+        self.schedule = CheckpointSchedule(config, clock)
+        self._ahead_s = AHEAD_S
+        self._known_at = math.inf  # when all ranks know of the request, so that its boundary may come
+        self._rate = (0.0, 0, 0.0)
+        self.locate = locate
+        self._stop: Stop | None = None
+        self._save: SaveRequested | None = None
+        self._patient_until = 0.0
+        self.ask_end: Callable[[Ending], object] = lambda ending: None
+        self.amend: Amend = as_it_is
+        self.asked_for: Epoch | None = None
+        self._served: Epoch | None = None
+        self.on_written: Callable[[Name, float, int], None] = lambda name, cost_s, nbytes: None
+        self.on_failed: Callable[[str], None] = lambda why: None
+        self._is_hurried = self._is_round_hurried = False
+
+    @property
+    def busy(self) -> Name | None:
+        """The checkpoint that is being written."""
+        return None if self._round is None else Name(self._round.boundary, self._run, self._round.generation)
+
+    @property
+    def newest(self) -> Name | None:
+        """The newest checkpoint that this rank has completed, or else that from which the run started."""
+        return self._catalog.newest
+
+    def on_report(self, report: CheckpointFailed | StopRequested | SaveRequested) -> None:
+        """Handle the report of a rank that it could not write its files, or that it wants to end the job."""
+        if isinstance(report, CheckpointFailed):
+            self._failed(report)
+        elif isinstance(report, SaveRequested):
+            if report.generation == self._generation and report != self._save:
+                self._save = report
+                self._shut_gate()
+        elif self._stop is None:
+            log.info("rank=%d was told to end the job: %s", report.rank, report.why)
+            config = self._config
+            self._stop = Stop(report, self._clock(), config.stop_timeout_s, self.locate, self._amend, config.needs)
+            self._shut_gate()
+        elif (ending := self._stop.hear(report, self._clock(), self._catalog.newest)) is not None:
+            self.ask_end(ending)
+
+    def _amend(self, ending: Ending, boundary: Epoch) -> Ending:
+        return self.amend(ending, boundary)  # a signal may come before the program has set it
+
+    def hurry(self) -> None:
+        """Write a checkpoint of the next boundary, whatever the schedule says."""
+        if self._stop is None and self._save is None:
+            self._is_hurried, self._is_round_hurried, self.schedule.due = True, False, 0.0
+            if self._round is not None and self._safe_at is None:  # its boundary may be far ahead
+                self._round = None
+
+    def _shut_gate(self) -> None:
+        """Stop the main thread, and drop the current round. The next one writes the last boundary."""
+        self.gate.shut()
+        self._round, self.schedule.due, self._patient_until = None, 0.0, self._clock() + PATIENCE_S
+
+    def _failed(self, failed: CheckpointFailed) -> None:
+        if self._round is None or (self._round.boundary, self._round.generation) != (
+            failed.boundary,
+            failed.generation,
+        ):
+            return
+        if failed.why:
+            self._give_up(f"rank {failed.rank}: {failed.why}")
+        else:  # the request reached the rank too late, when it had freed the snapshots
+            log.info("boundary=%d was requested too late for rank %d", failed.boundary, failed.rank)
+            self._ahead_s = min(2 * self._ahead_s, 10.0)
+            self._round, self.schedule.due = None, 0.0
+
+    def run_once(self, decision: Decision, history: History, commit_point: CommitPoint) -> float:
+        """Do what is due. Return the number of seconds until the next call is needed."""
+        now = self._clock()
+        self._measure(now)
+        self.gate.is_awaited = False
+        self.enter(decision)
+        try:
+            if self._unannounced is not None:
+                self._announce(self._unannounced)
+            if self._round is None and (boundary := self.asked_for) != self._served and not self.schedule.failures:
+                self._served = boundary
+                if boundary is not None and self._stop is None and self._save is None:
+                    return self._want(CheckpointWanted(boundary, self._generation, base=self._catalog.base()))
+            if self._round is None:
+                return self._request(commit_point, now) if now >= self.schedule.due else self.schedule.due - now
+            return self._look(self._round, history, commit_point, now)
+        except CoordinatorError as error:
+            log.debug("checkpoints wait for etcd: %s", error)
+            self.gate.open()
+            return _AGAIN_S
+        except CheckpointError as error:
+            self._give_up(str(error))
+            return _AGAIN_S
+
+    def enter(self, decision: Decision) -> None:
+        """Begin the rounds of a generation, unless it is the current one."""
+        if decision.generation == self._generation:
+            return
+        self._generation, self._root = decision.generation, decision.live[0]
+        self._safe_at = self._save = None
+        if self._stop is not None:
+            self._shut_gate()
+            return
+        self.gate.open()
+        self._round, self._known_at = first_wanted(decision, self._config), math.inf
+        self.schedule.begin()
+        if self._is_hurried:
+            self.hurry()
+
+    def _measure(self, now: float) -> None:
+        """Measure how many epochs the job finishes per second."""
+        at, epoch, _ = self._rate
+        if now - at >= 4 * POLL_S:
+            reached = self._progress()
+            self._rate = (now, reached, max(reached - epoch, 0) / (now - at))
+
+    # ---- a round ----
+
+    def _request(self, commit_point: CommitPoint, now: float) -> float:
+        """Request a checkpoint of the next boundary that all ranks can still keep, or, before a stop, of the last."""
+        if self._save is not None:
+            return self._request_before_error(self._save.boundary)
+        if self._stop is not None:
+            return self._request_last(self._stop, commit_point, now)
+        every = self._config.checkpoint_every
+        grid = self._config.protect_every if every == "auto" or self._is_hurried else every
+        ahead = math.ceil(self._ahead_s * self._rate[2])
+        boundary = next_boundary(self._progress(), ahead, grid)
+        if self._config.epochs is not None and boundary >= self._config.epochs:
+            self.schedule.due = math.inf
+            return _AGAIN_S
+        return self._want(CheckpointWanted(boundary, self._generation, base=self._catalog.base()))
+
+    def _want(self, wanted: CheckpointWanted) -> float:
+        write = etcd_keys.request_checkpoint(wanted)
+        if not self._coordinator.write(write.entries, absent=write.absent):
+            return _AGAIN_S  # the generation is over
+        self._round, self._safe_at, self._is_round_hurried = wanted, None, self._is_hurried
+        self._known_at = self._clock() + self._ahead_s
+        return POLL_S
+
+    def _want_at_once(self, boundary: Epoch) -> float:
+        return self._want(CheckpointWanted(boundary, self._generation, at_once=True, base=self._catalog.base()))
+
+    def _request_before_error(self, boundary: Epoch) -> float:
+        if self._catalog.has(boundary):
+            self.schedule.due = math.inf
+            return _AGAIN_S
+        return self._want_at_once(boundary)
+
+    def _request_last(self, stop: Stop, commit_point: CommitPoint, now: float) -> float:
+        """Write the boundary at which the job has stopped, or first the one before if that takes long. Then end it."""
+        if commit_point.generation == self._generation and commit_point.end_boundary >= 0:  # it is about to end anyway
+            self.gate.open()
+            self.schedule.due = math.inf
+            return _AGAIN_S
+        if not self.gate.is_shut:  # it was opened after an error
+            self._shut_gate()
+        boundary = waiting = self.gate.waiting
+        if waiting is None and now >= self._patient_until:
+            boundary = self.gate.last
+        if boundary is None:
+            return POLL_S
+        order = stop.decide(boundary, self._catalog.newest, now, is_there=waiting is not None)
+        if order.action is StopAction.WRITE:
+            return self._want_at_once(boundary)
+        if order.action is StopAction.GO_ON:
+            self.gate.let_pass(boundary)
+        if order.news is not None:
+            log.warning("%s", order.news)
+        if order.ending is not None:
+            self.ask_end(order.ending)
+            self.schedule.due = math.inf
+        return POLL_S
+
+    def _look(self, wanted: CheckpointWanted, history: History, commit_point: CommitPoint, now: float) -> float:
+        """Check the progress of a round, and complete the checkpoint when all files are there."""
+        if not wanted.at_once and (commit_point.generation != wanted.generation or commit_point.safe < wanted.boundary):
+            self.gate.is_awaited = now >= self._known_at
+            return POLL_S
+        if commit_point.end_boundary == wanted.boundary:  # the job ends at this boundary, and `end` writes it
+            self._round, self.schedule.due = None, math.inf
+            return _AGAIN_S
+        if self._safe_at is None:
+            self._safe_at, self._sizes = now, {}
+        name = Name(wanted.boundary, self._run, wanted.generation)
+        sizes, took_s = self._sizes, now - self._safe_at
+        if self._are_written(name, sizes, has_base=wanted.base is not None):
+            self._finish(name, wanted.base, history, tuple(sizes[task] for task in range(self._config.num_tasks)))
+            return 0.0
+        if took_s > LIMIT_S:
+            raise CheckpointError(f"the files of tasks {self._missing(name)} were not written within {LIMIT_S:.0f} s")
+        return _pause_s(took_s)
+
+    def _are_written(self, name: Name, sizes: dict[TaskId, int], *, has_base: bool = False) -> bool:
+        """Add the files that have come to `sizes`. Return True if all are there."""
+        tasks = range(self._config.num_tasks)
+        sizes |= self._catalog.store.arrived(name, (task for task in tasks if task not in sizes), has_base=has_base)
+        return all(task in sizes for task in tasks)
+
+    def _missing(self, name: Name) -> str:
+        return few(set(range(self._config.num_tasks)) - self._catalog.store.sizes(name).keys())
+
+    def _finish(self, name: Name, base: Name | None, history: History, sizes: tuple[int, ...]) -> None:
+        self._catalog.is_after_error = self._save is not None
+        self._catalog.complete(name, history, sizes, base=base)
+        assert self._safe_at is not None
+        if self.schedule.failures:
+            log.warning("checkpoints are written again: %s is complete", name)
+        self.schedule.completed(self._safe_at)
+        self._round = None
+        self._is_hurried, self._is_round_hurried = self._is_hurried and not self._is_round_hurried, False
+        if self._stop is not None or self._save is not None or self._is_hurried:
+            self.schedule.due = 0.0
+        log.info("checkpoint=%s bytes=%d ms=%.1f", name, sum(sizes), 1000 * (self.schedule.cost_s or 0.0))
+        self._unannounced = name
+        self._announce(name)
+        if self._catalog.newest == name:
+            self.on_written(name, self.schedule.cost_s or 0.0, sum(sizes))
+        self._catalog.prune(self.busy)
+
+    def _announce(self, name: Name) -> None:
+        write = etcd_keys.complete_checkpoint(name)
+        was_written = self._coordinator.write(write.entries, absent=write.absent)
+        self._unannounced = None
+        if not was_written:  # the next generation has begun without this checkpoint, perhaps from an older boundary
+            self._catalog.take_back(name)
+
+    def _give_up(self, why: str) -> None:
+        failed, self._round, self._is_hurried = self._round, None, False
+        self.on_failed(why)
+        if self._save is not None:  # the rank with the error waits for the outcome
+            self.schedule.due = math.inf
+            self.report(CheckpointFailed(self._save.boundary, self._generation, self._root, why))
+            return
+        if self._stop is not None:
+            self._stop.has_failed = True
+        boundary = None if failed is None else failed.boundary
+        self.schedule.failed(boundary, why, self._catalog.newest, stops=self._stop is not None)
+        self.gate.open()
+
+    def report(self, failed: CheckpointFailed) -> None:
+        """Tell all ranks that a checkpoint is not written. Any rank may call this."""
+        write = etcd_keys.fail_checkpoint(failed)
+        try:
+            self._coordinator.write(write.entries, absent=write.absent)
+        except CoordinatorError as error:
+            log.debug("the failure of a checkpoint was not reported: %s", error)
+
+    # ---- the end ----
+
+    def end(self, last: Name, history: History, is_patient: Callable[[], bool]) -> None:
+        """Complete the checkpoint of the final state, and mark the job as finished.
+
+        Parameters
+        ----------
+        last
+            The checkpoint of the final state. All ranks are writing its files.
+        is_patient
+            Returns False when the wait for these files must end.
+        """
+        store, tasks, began = self._catalog.store, range(self._config.num_tasks), self._clock()
+        sizes: dict[TaskId, int] = {}
+        while not self._are_written(last, sizes):
+            if not is_patient():
+                log.warning(
+                    "THE FINAL STATE IS NOT KEPT: the files of tasks %s were not written to %s in time",
+                    self._missing(last),
+                    store.url,
+                )
+                self._catalog.end(last)
+                return
+            time.sleep(_pause_s(self._clock() - began))
+        sizes |= store.arrived(last, tasks, has_base=False)  # those seen first may have been of a round, and replaced
+        self._catalog.complete(last, history, tuple(sizes[task] for task in tasks), final=True)
+        self.on_written(last, self._clock() - began, sum(sizes.values()))
+        self._catalog.end(None if self.busy == last else self.busy)  # a round may have asked for the last boundary

@@ -1,0 +1,169 @@
+"""Write the snapshots of this rank's tasks to checkpoint files, and read the files back into arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from taskgraph.checkpoints.file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.checkpoints import Manifest, Name
+from taskgraph.snapshots.notes import committed_called_of
+from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.slots import Refusal, SlotDir
+
+
+class TaskFiles:
+    """Writes and reads the checkpoint files of this rank's tasks.
+
+    Parameters
+    ----------
+    num_tasks
+        Number of tasks in the job.
+    """
+
+    def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int) -> None:
+        self._store = store
+        self._slots = slots
+        self._num_tasks = num_tasks
+        self._parts: dict[TaskId, tuple[Part, ...]] = {}
+        self._reader = CheckpointReader(store)
+
+    def declare(self, replica: Replica) -> None:
+        """Remember the names and types of a task's protected state: its snapshots do not contain them."""
+        self._parts[replica.id] = describe(replica.state)
+
+    def prepare(self, name: Name) -> None:
+        """Get ready to write files of a checkpoint."""
+        self._store.expect(name)
+
+    def are_whole(self, boundary: Epoch, tasks: Iterable[TaskId]) -> bool:
+        """Return True if the host has a complete snapshot of each task at a boundary."""
+        return all(self._slots.find(task, boundary) is not None for task in tasks)
+
+    def write(
+        self,
+        name: Name,
+        tasks: Iterable[TaskId],
+        may_go_on: Callable[[], bool],
+        *,
+        base: Name | None = None,
+        final: bool = False,
+        of_host: Collection[TaskId] = (),
+    ) -> bool:
+        """Write the snapshots of tasks into a checkpoint. Called only by the checkpoint thread.
+
+        Parameters
+        ----------
+        may_go_on
+            Returns False once the files are no longer needed. Called repeatedly while they are written.
+        base
+            The checkpoint that the files may build on (`CheckpointStore.write_task`).
+        final
+            True if the job has ended in this state, so that ``committed`` has been called for all its epochs.
+        of_host
+            The tasks that all ranks of this host write now. Empty: this process is on its own.
+
+        Returns
+        -------
+        bool
+            False if a snapshot does not exist, or was freed while it was read.
+
+        Raises
+        ------
+        CheckpointError
+            A file could not be written.
+        """
+        files = []
+        for task in tasks:
+            if not may_go_on() or (file := self._file(name, task, may_go_on, final)) is None:
+                return False
+            files.append(file)
+        return write_tasks(self._store, name, files, base, Neighbors(of_host, self._slots.path) if of_host else None)
+
+    def _file(self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool) -> TaskFile | None:
+        slots = self._slots
+        held = slots.find(task, name.boundary)  # of any generation: an earlier one wrote the snapshots resumed from
+        mapped = None if held is None else slots.map(held)
+        if held is None or mapped is None:
+            return None
+        if slots.verify(held) is Refusal.DAMAGED:
+            raise CheckpointError(f"the snapshot of task {task} in shared memory does not match its checksum")
+        kept, contents = parts_of_file(self._parts.get(task, ()), mapped.contents(), final=final)
+        head = Head(
+            job=self._store.job,
+            num_tasks=self._num_tasks,
+            task=task,
+            boundary=name.boundary,
+            run=name.run,
+            generation=name.generation,
+            delivered=name.boundary if final else committed_called_of(held.note),
+            made=slots.table.calls_done(held.slot),
+            parts=kept,
+            lengths=tuple(map(len, contents)),
+        )
+        # A complete slot is never written to. So if it is still complete after the read, the verified data was read.
+        return TaskFile(head, contents, lambda: may_go_on() and slots.table.is_whole(held.slot, held.cycle))
+
+    def restore(self, name: Name, replica: Replica) -> Epoch:
+        """Restore a task from a checkpoint, like `CheckpointReader`."""
+        return self._reader.restore(name, replica)
+
+
+class CheckpointReader:
+    """Restores tasks from the files of checkpoints."""
+
+    def __init__(self, store: CheckpointStore) -> None:
+        self._store = store
+        self._manifest: Manifest | None = None
+
+    def restore(self, name: Name, replica: Replica) -> Epoch:
+        """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called.
+
+        Raises
+        ------
+        CheckpointError
+            The checkpoint cannot be read.
+        UsageError
+            The task protects other state than the checkpoint contains.
+        """
+        head, strings = self._store.patiently(lambda: self._read(name, replica))
+        if WAITING not in head.parts:
+            strings.insert(len(replica.saved), bytearray())
+        replica.load(strings, head.made, from_file=True)
+        return head.delivered
+
+    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
+        """Fill the arrays of a task. Return the head of its file, and the other parts."""
+        if self._manifest is None or self._manifest.name != name:
+            self._manifest = self._store.manifest(name)
+        if self._manifest is None:
+            raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} has no manifest any more")
+        with self._store.open_task(self._manifest, replica.id) as reader:
+            head = reader.head
+            _compare(name, replica, head)
+            arrays = [memory_of(array) for array in replica.arrays]
+            if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
+                raise CheckpointDamaged("the lengths of its parts do not match its header")
+            if replica.framework.parts is not None:
+                replica.framework.parts.expect(sum(head.lengths))
+            strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
+            reader.fill([*arrays, *strings])
+        return head, strings
+
+
+def _compare(name: Name, replica: Replica, head: Head) -> None:
+    own = describe(replica.state)
+    named = tuple(part for part in head.parts if part not in (WAITING, LOOP))
+    if named == own and (LOOP in head.parts) == (replica.framework.parts is not None):
+        return
+    differ = [pair for pair in zip(own, named, strict=False) if pair[0] != pair[1]]
+    mine, theirs = (
+        (part.describe() for part in differ[0]) if differ else (f"{len(own)} parts", f"{len(head.parts)} parts")
+    )
+    raise UsageError(
+        f"task {replica.id} protects {mine}, but checkpoint {name} holds {theirs}: "
+        "resume with the program that wrote it, or start from scratch with resume='never'"
+    )

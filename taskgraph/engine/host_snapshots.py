@@ -1,0 +1,242 @@
+"""The `SnapshotStore` of a job that survives failures: slots in the shared memory of the host."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence, Sized
+from typing import Any
+
+from taskgraph._native.committer import Committer
+from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.checkpoints.task_files import TaskFiles
+from taskgraph.errors import EpochAborted, TaskgraphError
+from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.protocol import messages as do
+from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.history import History, in_current_history
+from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.snapshots import copies
+from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.notes import END_BITS, committed_called_of, exit_status_of, note
+from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.slot_delta import Delta, WrittenSnapshot, send_held
+from taskgraph.snapshots.slot_file import Form, StoredSnapshot
+from taskgraph.snapshots.slots import Refusal, SlotDir
+from taskgraph.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.system.transport import Transport
+from taskgraph.tasks.framework import LARGE_STATE, Stored
+from taskgraph.tasks.on_commit import CALLS
+
+
+class HostSnapshots:
+    """Reads and writes the slots of this host for one rank.
+
+    Parameters
+    ----------
+    slots, commits
+        The slots and the commit records of the host.
+    index
+        Position of this rank among the ranks of its host.
+    checkpoints
+        The tasks' files in checkpoints; None if the job has no checkpoints.
+    """
+
+    def __init__(
+        self, slots: SlotDir, commits: CommitRecords, index: int, checkpoints: TaskFiles | None = None
+    ) -> None:
+        self._slots = slots
+        self.admits = slots.admits
+        self._line = commits.line(index)
+        self._checkpoints = checkpoints
+        self._snapshot_writers: dict[TaskId, SnapshotWriter] = {}
+        self._taken: defaultdict[TaskId, dict[tuple[Epoch, Generation], WrittenSnapshot]] = defaultdict(dict)
+        self._resumed: dict[TaskId, StoredSnapshot] = {}
+        self._generation: Generation = 0
+
+    def held(self) -> Collection[SnapshotId]:
+        """Return the complete snapshots of the host."""
+        return [id_of(snapshot) for snapshot in self._slots.inventory()]
+
+    def held_of(self, task: TaskId) -> Collection[SnapshotId]:
+        """Return the complete snapshots of a task on this host, without requested exit statuses."""
+        return [SnapshotId(*snapshot[:3]) for snapshot in self._slots.inventory(task)]
+
+    def declare(self, replica: Replica) -> None:
+        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+        before = self._snapshot_writers.pop(replica.id, None)
+        if before is not None:
+            before.close()
+        at_once = not failures_before(self._generation)
+        form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.framework.parts is not None)
+        writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, at_once=at_once)
+        if replica.framework.parts is not None:
+            replica.framework.parts.memory = writer.pool
+        if self._checkpoints is not None:
+            self._checkpoints.declare(replica)
+
+    def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
+        """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called."""
+        assert self._checkpoints is not None, f"cannot read checkpoint {checkpoint}: the job has no checkpoint store"
+        return self._checkpoints.restore(checkpoint, replica)
+
+    def adopt(self, generation: Generation, history: History) -> None:
+        """Enter a generation, and free the snapshots that are invalid in its history."""
+        self._generation = generation
+        self._resumed.clear()
+        self._taken.clear()
+        self._slots.begin_generation(generation, tuple(sorted(history.items())))
+        for snapshot in self._slots.inventory():
+            if not in_current_history(snapshot.boundary, snapshot.generation, history):
+                self._slots.free(snapshot, generation)
+
+    def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
+        """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
+        for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True):
+            task, boundary, generation, exit_status = snapshot
+            writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
+            replica = replicas[task]
+            if replica.calls or not writer.repeat(boundary, generation, noted):
+                self._write(writer, snapshot, noted, replicas.parts(task))
+                if replica.has_only_arrays:
+                    writer.prepare(replica.arrays)
+
+    def _write(self, writer: SnapshotWriter, snapshot: SnapshotId, noted: int, parts: list[Any]) -> None:
+        task, boundary, generation = snapshot[:3]
+        taken = writer.write(
+            boundary,
+            generation,
+            parts,
+            note=noted,
+            base=self._resumed.pop(task, None) if self._resumed else None,
+        )
+        if taken is Refusal.HELD and writer.wrote(boundary, generation):
+            return  # the fast path wrote it, and then failed to write that of another task
+        if isinstance(taken, Refusal):
+            raise self._refused(taken, f"the snapshot of task {task} at boundary {boundary} was not saved")
+        self._taken[task][boundary, generation] = taken
+
+    def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
+        """Return the object that commits epochs on the fast path, or None if the transport does not support it."""
+        committer = Committer(transport, self._slots.table, self._line, queue, END_BITS)
+        return committer if transport is None or transport.attach_committer(committer) else None
+
+    def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
+        """Return the writers that repeat the snapshots of tasks, or None if one of them has no snapshot to repeat."""
+        writers = [self._snapshot_writers[task].writer for task in tasks]
+        return writers if all(writer.generation == self._generation for writer in writers) else None
+
+    def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
+        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one."""
+        return {task: self._snapshot_writers[task].writer for task in tasks}
+
+    def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
+        """Restore a task from a slot. Return the epoch up to which ``committed`` had been called.
+
+        Raises
+        ------
+        EpochAborted
+            The slot was freed because the generation is over.
+        """
+        writer = self._snapshot_writers[replica.id]
+        found = writer.find(snapshot.boundary, snapshot.generation)
+        content = Refusal.GONE if found is None else self._read(found, replica)
+        if found is None or isinstance(content, Refusal):
+            raise self._refused(
+                content if isinstance(content, Refusal) else Refusal.GONE,
+                f"task {snapshot.task} cannot be restored to boundary {snapshot.boundary}",
+            )
+        replica.load(content, self._slots.table.calls_done(found.slot), from_file=False)
+        self._resumed[snapshot.task] = found
+        return committed_called_of(found.note)
+
+    def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
+        """Fill the arrays of a task, and return its other parts. A loop copies large ones straight to their place."""
+        if replica.framework.parts is None or replica.arrays or snapshot.size <= LARGE_STATE:
+            return self._slots.read(snapshot, replica.arrays)
+        return self._slots.view(snapshot)
+
+    def note_calls(self, task: TaskId, calls_done: int) -> None:
+        """Record that the `on_commit` calls of a task numbered below `calls_done` have been made.
+
+        Raises
+        ------
+        EpochAborted
+            The generation is over, so that this rank may make no further call.
+        """
+        self._slots.table.note_calls(task, self._generation, calls_done)
+        if not self.admits(self._generation):
+            raise EpochAborted
+
+    def record(self, commit_point: CommitPoint) -> None:
+        """Record a commit, and free the snapshots below its safe boundary."""
+        self._line.record(*commit_point)
+        self._slots.free_below(commit_point.safe, self._generation)
+        for taken in self._taken.values():
+            for key in [key for key in taken if key[0] < commit_point.safe]:
+                del taken[key]
+
+    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
+        """Return the frames of a copy: its header, then the blocks that the receiver lacks.
+
+        Returns None if the snapshot has been freed: the receiver then gets a later one.
+        """
+        copy = self._delta(action.snapshot, action.base)
+        if copy is not None:
+            return copies.encode_copy(copy, action.commit_point)
+        if not self._slots.admits(self._generation):
+            raise EpochAborted
+        return None
+
+    def _delta(self, snapshot: SnapshotId, base: SnapshotId | None) -> Delta | None:
+        taken = self._taken[snapshot.task].get(snapshot[1:3]) or self._repeated(snapshot)
+        if taken is not None:
+            if base is not None and taken.base is not None and id_of(taken.base)[:3] == base[:3]:
+                return taken.delta()
+            return taken.whole()
+        found = self._slots.find(*snapshot[:3])
+        return None if found is None else send_held(self._slots, found)
+
+    def _repeated(self, snapshot: SnapshotId) -> WrittenSnapshot | None:
+        """Return a snapshot that was just repeated, with its changes; None if it was not repeated."""
+        taken = self._snapshot_writers[snapshot.task].repeated(snapshot.boundary, snapshot.generation)
+        if taken is not None:
+            self._taken[snapshot.task] = {snapshot[1:3]: taken}
+        return taken
+
+    def store(self, copy: copies.ArrivedCopy) -> bool:
+        """Write a copy that has arrived into a slot of this rank.
+
+        Returns False if the copy was damaged, or if the host lacks the snapshot that its changes apply to.
+
+        Raises
+        ------
+        EpochAborted
+            The generation is over.
+        """
+        snapshot = copy.snapshot
+        writer = self._snapshot_writers[snapshot.task]
+        stored = writer.apply(copy.head, copy.blocks, self._generation)
+        if stored in (Refusal.NO_BASE, Refusal.DAMAGED):
+            return False
+        if not isinstance(stored, Refusal):
+            writer.prepare(None)
+        elif stored is not Refusal.HELD:
+            what = f"the copy of the snapshot of task {snapshot.task} at boundary {snapshot.boundary} was not stored"
+            raise self._refused(stored, what)
+        return True
+
+    def mark_over(self, generation: Generation, status: int) -> None:
+        """Record that the job is over."""
+        self._line.mark_over(generation, status)
+
+    def _refused(self, refusal: Refusal, what: str) -> BaseException:
+        """Return the exception to raise: EpochAborted if the generation is over, as the refusal is then expected."""
+        if refusal is Refusal.FENCED or not self._slots.admits(self._generation):
+            return EpochAborted()
+        return TaskgraphError(f"{what}: {refusal.value}")
+
+
+def id_of(stored: StoredSnapshot) -> SnapshotId:
+    """Return the identity of a snapshot in the protocol."""
+    return SnapshotId(stored.task, stored.boundary, stored.generation, exit_status_of(stored.note))

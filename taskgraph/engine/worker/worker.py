@@ -1,0 +1,539 @@
+"""The loop of a rank's main thread: it executes the actions that `taskgraph.protocol.member` returns.
+
+While an epoch runs, control messages are handled at once, inside the wait for values. At any other time they are
+queued, so that nothing changes between two actions. Before each action the worker checks the floor of its host: if its
+generation is over, it drops the remaining actions and waits for the next decision.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from types import FrameType
+from typing import Any
+
+from taskgraph import trace
+from taskgraph._native.bindings import first_changed
+from taskgraph._native.channel import EpochRunner
+from taskgraph._native.committer import LEFT, NOT_DONE
+from taskgraph._native.fast_commit import FastCommit
+from taskgraph.engine.worker.composing import ChannelEnds, Composing
+from taskgraph.engine.worker.control import NAP_S, Control
+from taskgraph.engine.worker.rank_messenger import RankMessenger
+from taskgraph.errors import EpochAborted
+from taskgraph.garbage import without_full_collections
+from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
+from taskgraph.protocol import messages as do
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.history import History
+from taskgraph.protocol.inventory import NO_END
+from taskgraph.protocol.member import FastMember, RankPhase
+from taskgraph.protocol.messages import ALWAYS, Copy, Fate, RankActions, Topic, fate
+from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
+from taskgraph.snapshots.copies import ArrivedCopy, decode_copy
+from taskgraph.snapshots.replicas import JobDefinition, Replica, Replicas
+from taskgraph.snapshots.snapshot_interface import SnapshotStore
+from taskgraph.system.transport import Handlers, Transport
+from taskgraph.tasks.codec import Codec
+
+Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
+"""Opens the transport of this rank."""
+
+_TOPICS = {int(topic): topic for topic in Topic}
+"""Looked up for every message: calling the enumeration takes 0.4 us more."""
+
+_MANY_TASKS = 256
+"""With more tasks than this, full collections of garbage would delay the first commit of a generation."""
+
+_COMMITTING = (Topic.CONTRIBUTION, Topic.COMMIT, Topic.WATERMARKS_UP, Topic.WATERMARKS_DOWN)
+_ENDING = (Topic.OVER, Topic.OVER_ACK, Topic.LEAVE)
+_COMPOSING = frozenset(map(int, (Topic.BLOCKED, Topic.ASK, Topic.COMPOSED)))
+
+
+class Left(Exception):
+    """Raised inside the worker when the rank leaves the job."""
+
+    def __init__(self, ending: Ending) -> None:
+        super().__init__(ending)
+        self._ending = ending
+
+    def status(self) -> int:
+        """Return the exit status of the job. Raises JobEnded if the job ended because of a failure."""
+        if self._ending.message:
+            raise JobEnded(self._ending)
+        return self._ending.status
+
+
+class Worker:
+    """Runs the tasks of one rank.
+
+    Parameters
+    ----------
+    decision
+        The first decision.
+    connect
+        Opens the transport; None in a job of one rank.
+    """
+
+    def __init__(
+        self,
+        definition: JobDefinition,
+        rank: Rank,
+        host: Host,
+        decision: Decision,
+        connect: Connect | None,
+        snapshots: SnapshotStore,
+        control: Control,
+    ) -> None:
+        config = definition.config
+        self._rank = rank
+        self._control = control
+        self._snapshots = snapshots
+        self._decision = decision
+        self._member = FastMember(rank, host, epochs=config.epochs, every=config.protect_every, fast_commit=FastCommit)
+        codec = Codec()
+        self._runner = EpochRunner(codec)
+        self._transport: Transport | None = None
+        if connect is not None:
+            handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
+            self._transport = connect(self._runner, codec, handlers)
+            self._transport.urgent = ALWAYS
+        self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
+        self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
+        self._replicas = Replicas(definition, self._runner, ChannelEnds(self._runner, self._messenger))
+        self._composing = Composing(rank, self._replicas, self._runner, self._transport)
+        self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()
+        self._committer = snapshots.committer(self._transport, self._queue)
+        self._is_computing = False
+        """While an epoch runs, messages are handled on arrival."""
+        self._is_committing = False
+        """While compiled code waits for a commit, a copy that only needs storing is stored on arrival."""
+        self._arrived: ArrivedCopy | None = None
+        self._fast_commit: FastCommit | None = None
+        self._until_first_commit = ExitStack()
+
+    def run(self) -> int:
+        """Run the job to its end.
+
+        Returns
+        -------
+        int
+            The exit status of the job.
+
+        Raises
+        ------
+        JobEnded
+            The job ended because of a failure.
+        Exception
+            Only in a job in one process: an error of user code, unchanged.
+        """
+        decision = self._decision
+        history = decision.history
+        while True:
+            try:
+                self._run_generation(decision, history)
+            except Left as left:
+                return left.status()
+            except EpochAborted:
+                pass
+            except BaseException as error:
+                self._fail(self._replicas.explained(error))
+            self._member.interrupted()
+            self._stop_epochs()
+            self._queue.clear()
+            trace.reached("recovery.left")
+            try:
+                decision, history = self._control.next_decision(self._member.generation, self._serve)
+            except Left as left:
+                return left.status()
+            except JobEnded as ended:
+                self._pass_on(ended)
+                raise
+            trace.reached("recovery.decided")
+
+    def _fail(self, error: BaseException) -> None:
+        try:
+            self._control.fail(error, *self.where(), self._member.generation)
+        except JobEnded as ended:
+            self._pass_on(ended)
+            raise
+
+    def _pass_on(self, ended: JobEnded) -> None:
+        """Send the end of the job to the neighbors of this rank: they may have lost the connection to etcd."""
+        for action in self._member.ended(ended.ending, everywhere=ended.everywhere):
+            if isinstance(action, do.Send):
+                self._send(action)
+
+    def rehearse(self, boundary: Epoch) -> None:
+        """Between two epochs, build each task anew from its protected state. Only for a job of one rank."""
+        self._runner.close()
+        self._replicas.rehearse(boundary, self._snapshots)
+
+    def close(self) -> int:
+        """Release all resources. Return the number of sends that MPI has not completed."""
+        self._until_first_commit.close()
+        self._runner.close()
+        return self._transport.close() if self._transport is not None else 0
+
+    def where(self) -> tuple[TaskId | None, Epoch | None]:
+        """Return the task and the epoch whose user code is running or has just raised an error."""
+        running, caller = self._runner.running, self._runner.caller
+        at = self._runner.entered
+        if running is not None and caller is not None:  # a loop program: people count its steps
+            return caller, None
+        return running.task if running is not None else caller, at if at >= 0 else None
+
+    @property
+    def generation(self) -> Generation:
+        """The generation that this rank has adopted."""
+        return self._member.generation
+
+    # ---- for the sampler, in its thread ----
+
+    @property
+    def primaries(self) -> list[Replica]:
+        """The tasks that this rank runs."""
+        return self._replicas.primaries
+
+    def doing(self, frame: FrameType, *, was_held: bool, in_detail: bool) -> Doing:
+        """Return what the main thread does, given its innermost frame. Compiled code has none of its own.
+
+        Parameters
+        ----------
+        was_held
+            Whether it has held the GIL until now. Compiled code gives that up to wait, and to copy much.
+        in_detail
+            Whether to find out for whom it waits. That takes long with many tasks.
+        """
+        activity, code, fast_commit = marked_activity(frame), frame.f_code, self._fast_commit
+        if code is Worker._compute.__code__ and self._runner.running is None:
+            awaited = self._runner.awaited() if in_detail else []
+            source = next(
+                (one.source for one in awaited if self._decision.layout.primary(one.source) != self._rank), None
+            )
+            return Doing("waiting", OTHERS if source is None else f"task {source}")
+        if code is Worker._run_epochs.__code__ and self._is_committing and fast_commit is not None:
+            activity = "computing" if was_held else "waiting" if fast_commit.has_finished else "saving"
+        elif code is Worker._run_generation.__code__:
+            activity = "waiting"
+        runs_task = activity == "computing" and self.where()[0] is not None
+        return Doing(activity, OTHERS if activity == "waiting" else "", frame if runs_task else None)
+
+    # ---- one generation ----
+
+    def _run_generation(self, decision: Decision, history: History) -> None:
+        """Adopt a decision, and execute the actions of the member until the rank leaves or the generation is over."""
+        self._decision = decision
+        self._until_first_commit.close()
+        if len(decision.layout.primaries_of(self._rank)) > _MANY_TASKS:
+            self._until_first_commit.enter_context(without_full_collections())
+        self._queue.clear()
+        self._runner.close()
+        self._runner.caller = None
+        if self._transport is not None:
+            self._transport.adopt(decision.generation)
+        self._composing.adopt(decision)
+        self._messenger.adopt(decision, self._composing.routes.to)
+        actions = self._member.adopt(decision, history, self._snapshots.held())
+        if self._transport is not None:
+            self._transport.deliver_early()
+        while True:
+            actions = self._execute(actions)
+            while not actions:
+                if self._queue:
+                    actions = self._next()
+                else:
+                    assert self._transport is not None  # a job of one rank never waits
+                    self._transport.pump()
+
+    def _execute(self, actions: RankActions) -> RankActions:
+        """Execute actions. Return the actions that follow from the last of them."""
+        answer: RankActions = ()
+        if not actions:
+            return answer
+        ends = isinstance(actions[-1], do.Leave)  # the end of the job is valid in any generation
+        admits, generation = self._snapshots.admits, self._member.generation
+        for action in actions:
+            if not ends and not admits(generation):  # `protocol.messages.may_act`
+                raise EpochAborted
+            answer = _EXECUTE[type(action)](self, action) or ()
+        return answer
+
+    def _serve(self) -> bool:
+        """Between generations: receive messages, and execute only those that end the job.
+
+        Returns True if a message has arrived.
+        """
+        came = self._transport is not None and self._transport.serve()
+        while self._queue:
+            actions = self._next()
+            if actions and isinstance(actions[-1], do.Leave):  # all others belong to the generation that is over
+                self._execute(actions)
+        return came
+
+    # ---- epochs ----
+
+    def _run_epochs(self, action: do.RunEpoch) -> RankActions:
+        """Run an epoch, and further ones as long as compiled code commits them.
+
+        Returns the actions that the member returns for the last epoch.
+        """
+        epoch = action.epoch
+        fast_commit = self._fast_commit = self._begin_fast_path()
+        if fast_commit is not None or epoch > self._decision.boundary:
+            self._until_first_commit.close()
+        with_callback = [replica.id for replica in self._replicas.primaries if replica.overrides_committed]
+        called = -1 if fast_commit is None else fast_commit.safe
+        has_backups = self._transport is not None and self._member.has_backups
+        while True:
+            idle = self._compute(epoch)
+            if has_backups and self._member.is_behind:
+                self._receive_acknowledgements()
+            if fast_commit is None or self._committer is None or self._replicas.asked != NO_END:
+                break
+            if self._replicas.has_calls:  # the snapshot has to contain these calls, and compiled code saves only arrays
+                self._committer.end()
+                break
+            self._is_committing = True
+            done = self._committer.commit(idle, self._runner.balance)
+            self._is_committing = False
+            if done == NOT_DONE:
+                break
+            if done == LEFT:
+                return ()
+            if with_callback:
+                until = fast_commit.safe
+                for task in with_callback:
+                    self._replicas.committed(task, called, until, self._snapshots)
+                    self._check_floor()
+                called = until
+            epoch += 1
+        return self._member.finished(idle, self._replicas.asked, self._runner.balance)
+
+    def _stop_epochs(self) -> None:
+        """Reset the state of the epoch that was interrupted, as the generation is over."""
+        self._is_computing = self._is_committing = False
+        if self._committer is not None:
+            self._committer.end()
+
+    def _check_floor(self) -> None:
+        """Raise EpochAborted if the generation is over, like `_execute` before each action."""
+        if not self._snapshots.admits(self._member.generation):  # `protocol.messages.may_act`
+            raise EpochAborted
+
+    def _begin_fast_path(self) -> FastCommit | None:
+        """Let compiled code commit the next epochs. Return its commit state, or None if it cannot commit them."""
+        fast_commit = self._member.fast_commit
+        if self._committer is None or not isinstance(fast_commit, FastCommit):
+            return None
+        writers = self._snapshots.writers(replica.id for replica in self._replicas.primaries)
+        if writers is None:
+            return None
+        copy = self._send_copies if self._member.has_backups else None
+        copy_writers = self._snapshots.copy_writers(replica.id for replica in self._replicas if replica.context is None)
+        self._committer.begin(fast_commit, self._member.generation, writers, copy, copy_writers)
+        return fast_commit
+
+    @counts_as("saving")
+    def _send_copies(self, boundary: Epoch) -> None:
+        """Send the snapshots that compiled code has taken at a boundary to the backups."""
+        self._execute(self._member.copies(boundary))
+
+    def _compute(self, epoch: Epoch) -> bool:
+        """Run an epoch up to its commit. Return True if no task composed anything."""
+        if not self._control.begins(epoch):
+            self._wait_to_begin(epoch)
+        self._runner.begin(epoch)
+        if trace.hook is not None:
+            trace.hook("epoch", epoch)
+        self._is_computing = True
+        if self._queue:
+            self._handle_all()
+        idle = self._composing.compose(epoch)
+        self._runner.run()
+        if first_changed(self._replicas.bindings) >= 0:
+            self._replicas.check_changed_tasks()
+        if self._transport is not None:
+            if trace.hook is not None:
+                trace.hook("send.pending", None)
+            self._transport.finish_sends()
+        self._is_computing = False
+        return idle
+
+    def _receive_acknowledgements(self) -> None:
+        """Receive acknowledgements that arrived during the epoch, so that this rank's contribution includes them."""
+        assert self._transport is not None
+        self._is_computing = True
+        self._transport.drain()
+        self._is_computing = False
+
+    @counts_as("waiting")
+    def _wait_to_begin(self, epoch: Epoch) -> None:
+        """Answer messages, as during an epoch, until the next epoch may begin."""
+        assert self._transport is not None
+        self._is_computing = True
+        self._handle_all()
+        while not self._control.begins(epoch):
+            if not self._transport.serve():
+                time.sleep(NAP_S)
+        self._is_computing = False
+
+    # ---- actions ----
+
+    def _send(self, action: do.Send) -> None:
+        assert self._transport is not None
+        self._transport.send_control(action.to, action.topic, 0, action.data)
+        if trace.hook is not None and action.topic in _COMMITTING:
+            trace.hook("commit.sent", None)
+        elif trace.hook is not None and action.topic in _ENDING:
+            trace.hook("commit.ending", None)
+
+    @counts_as("saving")
+    def _snapshot(self, action: do.TakeSnapshot) -> RankActions:
+        self._snapshots.take(action, self._replicas)
+        trace.reached("snapshot.complete")
+        return self._member.snapshot_taken()
+
+    @counts_as("recovering")
+    def _restore(self, action: do.Restore) -> RankActions:
+        if self._decision.follows_failure:
+            trace.reached("recovery.adopted")
+        committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
+        for task, calls_done in self._decision.calls_done:
+            self._replicas.forget_calls(task, calls_done)
+        self._control.resumed(self._decision)
+        if self._decision.follows_failure:
+            trace.reached("recovery.restored", self._decision)
+        return self._member.restored(committed_called)
+
+    def _purge(self, action: do.Purge) -> None:
+        self._snapshots.adopt(self._member.generation, action.history)
+
+    def _record(self, action: do.RecordCommit) -> None:
+        trace.reached("commit.received")
+        self._snapshots.record(action.commit_point)
+        trace.reached("commit.recorded")
+
+    @counts_as("saving")
+    def _replicate(self, action: do.Replicate) -> None:
+        assert self._transport is not None
+        trace.reached("replicate.begin")
+        frames = self._snapshots.copy_frames(action)
+        if frames is not None:
+            self._transport.send_copy(action.to, frames)
+            trace.reached("replicate.sent")
+
+    def _explain_mismatch(self, action: do.ExplainMismatch) -> None:
+        self._composing.explain_mismatch(action.epoch)
+
+    def _committed(self, action: do.CallCommitted) -> None:
+        self._replicas.may_ask = self._member.phase is not RankPhase.ENDING
+        self._replicas.committed(action.task, action.start, action.stop, self._snapshots)
+
+    def _exit(self, action: do.CallExit) -> RankActions:
+        self._control.finishing()
+        self._replicas.may_ask = False
+        if trace.hook is not None:
+            tasks = set(action.tasks)
+            trace.hook("exit", (self._member.generation, [one for one in self._replicas if one.id in tasks]))
+            trace.hook("commit.exiting", None)
+        self._replicas.exit(action.tasks)
+        return self._member.exited()
+
+    def _mark_over(self, action: do.MarkOver) -> None:
+        self._snapshots.mark_over(self._member.generation, action.status)
+
+    def _conclude(self, action: do.Conclude) -> RankActions:
+        self._control.conclude(self._member.generation, action.status)
+        return self._member.concluded()
+
+    def _leave(self, action: do.Leave) -> None:
+        raise Left(action.ending)
+
+    def _await_newer_decision(self, action: do.AwaitNewerDecision) -> None:
+        raise EpochAborted
+
+    # ---- messages: the transport calls these while it waits ----
+
+    def _on_control(self, source: Rank, topic: int, epoch: Epoch, data: bytes) -> None:
+        kind = _TOPICS[topic]
+        if topic in _COMPOSING:
+            self._composing.receive(source, kind, epoch, data)
+            return
+        if kind is Topic.FENCED:
+            self._control.fenced(source)
+        self._handle(self._member.receive, source, kind, data)
+
+    @counts_as("saving")
+    def _on_copy(self, source: Rank, frames: list[Any]) -> None:
+        copy = decode_copy(frames)
+        if self._is_committing and not self._queue and self._member.takes_at_once(copy.commit_point):
+            self._execute(self._copy(source, copy))
+        else:
+            self._handle(self._copy, source, copy)
+
+    def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        self._arrived = copy
+        return self._member.copy_arrived(
+            source, copy.snapshot, copy.base, copy.commit_point, self._snapshots.held_of(copy.snapshot.task)
+        )
+
+    @counts_as("saving")
+    def _store(self, action: do.Store) -> None:
+        """Store the copy that has just arrived.
+
+        This is an action of its own because a commit that is executed before it may free the slot that it needs.
+        """
+        arrived, self._arrived = self._arrived, None
+        assert arrived is not None
+        trace.reached("replicate.arrived")
+        if self._snapshots.store(arrived):
+            trace.reached("replicate.stored")
+            self._execute(self._member.stored(action.source, action.snapshot))
+        else:  # the host lacks the snapshot that the change applies to, or the copy was damaged on the way
+            copy = Copy(action.snapshot.task, action.snapshot.boundary).encode()
+            self._send(do.Send(action.source, Topic.WANT_FULL_COPY, copy))
+
+    def _handle(self, event: Callable[..., RankActions], *details: Any) -> None:
+        """Handle a message at once during an epoch; else queue it."""
+        if self._is_computing:
+            self._execute(event(*details))
+        else:
+            self._queue.append((event, details))
+
+    def _handle_all(self) -> None:
+        """Handle all queued messages."""
+        while self._queue:
+            self._execute(self._next())
+
+    def _next(self) -> RankActions:
+        """Handle the oldest queued message. Return the actions that follow from it."""
+        event, details = self._queue.popleft()
+        return event(*details)
+
+    def _on_stray(self, source: Rank, generation: Generation) -> None:
+        listed = source in self._decision.host_of
+        if fate(self._member.generation, generation, listed) is Fate.FENCE and self._transport is not None:
+            self._transport.send_control(source, Topic.FENCED, 0, b"")
+
+
+_EXECUTE: Mapping[type, Callable[[Worker, Any], RankActions | None]] = {
+    do.Send: Worker._send,
+    do.RunEpoch: Worker._run_epochs,
+    do.ExplainMismatch: Worker._explain_mismatch,
+    do.TakeSnapshot: Worker._snapshot,
+    do.Restore: Worker._restore,
+    do.Purge: Worker._purge,
+    do.RecordCommit: Worker._record,
+    do.Replicate: Worker._replicate,
+    do.Store: Worker._store,
+    do.CallCommitted: Worker._committed,
+    do.CallExit: Worker._exit,
+    do.MarkOver: Worker._mark_over,
+    do.Conclude: Worker._conclude,
+    do.Leave: Worker._leave,
+    do.AwaitNewerDecision: Worker._await_newer_decision,
+}

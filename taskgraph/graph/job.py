@@ -1,0 +1,86 @@
+"""The `Job` that a graph program configures and starts."""
+
+from __future__ import annotations
+
+from taskgraph.errors import UsageError
+from taskgraph.graph.topology import Topology
+from taskgraph.rank.base_job import BaseJob
+from taskgraph.tasks.linkage import Linkage
+
+
+class Job(BaseJob):
+    """A job: tasks, the relations between them, and options.
+
+    Every rank creates the same `Job` and starts it. ``mpirun -n N python driver.py`` runs N ranks, plain
+    ``python driver.py`` runs one.
+
+    Parameters
+    ----------
+    name
+        Name of the job: letters, digits, ``_``, ``.``, ``-``; at most 64 characters.
+    num_tasks
+        Number of tasks.
+    epochs
+        Number of epochs; None: until a task calls ``shutdown``.
+    backups
+        Number of backup replicas of each task.
+    placement
+        ``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait.
+    checkpoint
+        Directory or URL for checkpoints, which is also searched at the start; None: no checkpoints.
+    checkpoint_every
+        Number of epochs between two checkpoints, or a time such as ``"10m"``; ``"auto"``, the default: computed from
+        their cost and `mtbf_s`.
+    resume
+        Whether to resume from the newest complete checkpoint. ``"auto"``, the default: if there is one; ``"never"``:
+        start from the beginning; ``"require"``: fail if there is none; ``"changed"``: like ``"auto"``, although the
+        inputs differ; ``"idempotent"``: like ``"auto"``, but ``taskgraph run`` does not start a program again that has
+        finished. Only ``"require"`` accepts checkpoints that another user has written.
+    inputs
+        What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
+        or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the
+        difference. A path is compared by its name: use ``path.read_bytes()`` if the content matters.
+    seed
+        Seed of ``ctx.rng`` of all tasks.
+    etcd
+        Endpoints of an etcd, as ``"host:port,host:port"`` or a sequence; None: the job starts its own.
+    **options
+        Any other field of `taskgraph.config.Config`. Each option can also be set in the environment, as ``TASKGRAPH_``
+        and its name in capitals. An argument takes precedence over the environment.
+
+    Raises
+    ------
+    UsageError
+        An option is unknown or out of bounds.
+    """
+
+    def add_linkage(self, name: str, neighbors: Linkage) -> None:
+        """Add a named relation between tasks.
+
+        Parameters
+        ----------
+        name
+            The argument of `Context.neighbors` for this relation.
+        neighbors
+            Called as ``neighbors(task_id, num_tasks, epoch)`` in every epoch; returns task ids.
+        """
+        if not isinstance(name, str) or not name:
+            raise UsageError(f"linkage name={name!r} is not a name: give a non-empty str")
+        if name in self._linkages:
+            raise UsageError(f"linkage {name!r} was added twice")
+        if not callable(neighbors):
+            raise UsageError(f"linkage {name!r}: {neighbors!r} is not callable")
+        self._linkages[name] = neighbors
+
+    def add_topology(self, topology: Topology) -> None:
+        """Add the linkages of a topology under their names.
+
+        Raises
+        ------
+        UsageError
+            The topology does not fit the number of tasks, or a name is used already.
+        """
+        if isinstance(topology, type) or not callable(getattr(topology, "linkages", None)):
+            raise UsageError(f"topology={topology!r} is not a topology: give an object like taskgraph.topology.Ring()")
+        for name, linkage in topology.linkages(self.config.num_tasks).items():
+            self.add_linkage(name, linkage)

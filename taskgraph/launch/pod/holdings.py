@@ -1,0 +1,24 @@
+"""Which snapshots of a run this pod holds."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from taskgraph.protocol.pods import Held, PodRun
+from taskgraph.rank.start.inheritance import directories
+from taskgraph.snapshots.notes import read_inventory
+from taskgraph.snapshots.slots import SlotDir
+from taskgraph.system.user_directory import shared_memory
+
+
+def holdings(run: PodRun | None, before: tuple[Held, ...]) -> tuple[Held, ...]:
+    """Return the snapshots of the job that runs. While they move to a new attempt, return those of `before`."""
+    if run is None or run.job is None:
+        return ()
+    held: list[Held] = []
+    for directory, spec in directories(shared_memory(), run.supervisor_id):
+        if spec.attempt is not None and spec.attempt.job == run.job:
+            with suppress(OSError, ValueError):  # it has none yet, or none any more
+                ranges = read_inventory(SlotDir.open(directory.slots))
+                held += [Held(some.tasks.start, some.tasks.stop, some.generation, some.boundary) for some in ranges]
+    return tuple(held) or before

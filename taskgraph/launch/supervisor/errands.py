@@ -1,0 +1,110 @@
+"""What a supervisor has done on the hosts of its job between two attempts, through the launcher."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from taskgraph.engine.host.early_failures import take_failures
+from taskgraph.errors import TaskgraphError
+from taskgraph.ids import Epoch
+from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.launch.supervisor.running import ignores_hangups
+from taskgraph.program_needs import OF_STEPS
+from taskgraph.protocol.relaunch import HostFailure
+from taskgraph.protocol.strength import Plan
+from taskgraph.system.processes import blocked, tied
+from taskgraph.system.supervised import SupervisedAttempt
+
+if TYPE_CHECKING:
+    from taskgraph.launch.supervisor.rescue import Allgather
+
+_ANSWER = "taskgraph's errand: "
+_END_S = 5.0
+
+
+def _failures(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> list[HostFailure]:
+    return [one for some in allgather(take_failures(attempt.supervisor_id)) for one in some]
+
+
+def _rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epoch | None:
+    from taskgraph.launch.supervisor.rescue import rescue  # it needs NumPy, and most jobs need no rescue
+
+    return rescue(attempt, member, allgather)
+
+
+_ERRANDS: dict[str, tuple[Callable[[SupervisedAttempt, int, Allgather], Any], float]] = {
+    "failures": (_failures, 60.0),
+    "rescue": (_rescue, 3600.0),
+}
+"""Each with the seconds that it may take."""
+
+
+def collect_failures(launch: Launch, plan: Plan, attempt: SupervisedAttempt) -> list[HostFailure]:
+    """Return the notes that ranks have left on the hosts of a plan. Raises TaskgraphError."""
+    return [HostFailure(*one) for one in _send("failures", launch, plan, attempt)]
+
+
+def rescue_snapshots(launch: Launch, plan: Plan, attempt: SupervisedAttempt) -> Epoch | None:
+    """Run `rescue` on the hosts of a plan. Raises TaskgraphError."""
+    boundary: Epoch | None = _send("rescue", launch, plan, attempt)
+    return boundary
+
+
+def _send(errand: str, launch: Launch, plan: Plan, attempt: SupervisedAttempt) -> Any:
+    do, limit_s = _ERRANDS[errand]
+    if launch.is_on_this_machine:
+        return do(attempt, 0, lambda value: [value])
+    slots = launch.hosts_now(())
+    answering = Plan({host: ranks for host, ranks in plan.ranks_of.items() if host in slots}, slots)
+    program = [sys.executable, "-P", "-m", __name__, errand, attempt.encode()]
+    line = tied(launch.command(answering, is_again=True, needs=OF_STEPS, errand=program).line)
+    environ = {**launch.environ, "TASKGRAPH_SUPERVISED": "", "SLURM_OVERLAP": "1"}
+    with blocked(signal.SIGTERM), blocked(signal.SIGINT):
+        launcher = subprocess.Popen(
+            line,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environ,
+            start_new_session=ignores_hangups(),
+        )
+    try:
+        output, _ = launcher.communicate(timeout=limit_s)
+    except subprocess.TimeoutExpired:
+        launcher.kill()
+        launcher.wait(_END_S)
+        raise TaskgraphError(f"the hosts have not answered within {limit_s:.0f} s") from None
+    if _ANSWER not in output:
+        raise TaskgraphError(f"the launcher has ended with status {launcher.returncode}")
+    result, problem = json.loads(output.partition(_ANSWER)[2].partition("\n")[0])
+    if problem:
+        raise TaskgraphError(problem)
+    return result
+
+
+def _serve(errand: str, attempt: str) -> None:
+    for number in (signal.SIGTERM, signal.SIGUSR1):  # they ask for a checkpoint, and one is being written
+        signal.signal(number, signal.SIG_IGN)
+    os.environ.pop("TASKGRAPH_SUPERVISED", None)
+    from mpi4py import MPI
+
+    world = MPI.COMM_WORLD
+    try:
+        answer = _ERRANDS[errand][0](SupervisedAttempt.decode(attempt), world.rank, world.allgather), ""
+    except TaskgraphError as error:
+        answer = None, str(error)
+    except Exception as error:  # the others would wait for this process
+        print(f"{_ANSWER}{json.dumps((None, repr(error)))}", flush=True)
+        world.Abort(1)
+    if world.rank == 0:
+        print(f"{_ANSWER}{json.dumps(answer)}", flush=True)
+
+
+if __name__ == "__main__":
+    _serve(*sys.argv[1:])

@@ -1,0 +1,337 @@
+"""What the user has asked ``taskgraph run`` for, and the command that starts each attempt."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+
+from taskgraph.errors import UsageError
+from taskgraph.launch.batch_hosts import hosts_of_environment
+from taskgraph.launch.hostfile import HostOptions
+from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
+from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
+from taskgraph.launch.preload import preloading
+from taskgraph.launch.torchrun import as_under_torchrun
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
+from taskgraph.protocol.pulse import Pulse
+from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
+from taskgraph.system import slurm
+from taskgraph.system.cores import count_cores
+from taskgraph.system.driver_source import shows_steps
+from taskgraph.system.mpi_version import built_with
+from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
+
+_SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """How to start an attempt.
+
+    Attributes
+    ----------
+    line
+        The program and its arguments.
+    keeps_children
+        True if this process has a child for as long as any rank runs.
+    is_crowded
+        True if some host has more ranks than cores.
+    """
+
+    line: Sequence[str]
+    keeps_children: bool
+    is_crowded: bool
+
+
+@dataclass(kw_only=True)
+class Launch:
+    """A program, and where and how to launch it.
+
+    Attributes
+    ----------
+    options
+        The user's options for the launcher.
+    hosts
+        Where the job may run. None: on the hosts that `options` or a batch system list, else on this machine.
+    ranks
+        The number of ranks. None: one for each slot, also on hosts that are added later.
+    spares
+        The hosts that only take the place of others, or how many of the last hosts do.
+    torch
+        Whether ranks get the variables of torchrun.
+    ulfm
+        Whether ranks go on when one dies, if the launcher can do that. None: unless that costs a fast network.
+    uses_srun
+        Whether ``srun`` starts the ranks, in place of the launcher of the MPI.
+    relaunches
+        The maximum number of relaunches, which torchrun tells its workers.
+    left_out, has_devices
+        What the attempts so far have shown: the hosts to do without, and whether the ranks need a device each.
+    """
+
+    program: Sequence[str]
+    environ: Mapping[str, str]
+    options: Sequence[str] = ()
+    hosts: Hosts | None = None
+    ranks: int | None = None
+    spares: int | Collection[str] = 0
+    torch: bool = False
+    ulfm: bool | None = None
+    uses_srun: bool = False
+    relaunches: int = 0
+    left_out: set[str] = field(default_factory=set)
+    has_devices: bool = False
+
+    # ---- where ----
+
+    @cached_property
+    def allocation(self) -> slurm.Allocation | None:
+        """The Slurm allocation that the job runs in."""
+        return slurm.allocation(self.environ)
+
+    @cached_property
+    def _listed(self) -> HostOptions:
+        return HostOptions.split(self.options)
+
+    @cached_property
+    def _source(self) -> tuple[str, Hosts]:
+        living = partial(living_hosts, options=self.options, environ=self.environ)
+        if self.hosts is not None:
+            return "the cluster", self.hosts
+        if self._listed.words:
+            read = keeping_last(partial(self._listed.read, self._cores))
+            return shlex.join(self._listed.words), ListedHosts(read, living)
+        if (allocation := self.allocation) is not None:
+            return f"Slurm's job {allocation.job}", ListedHosts(lambda: allocation.slots, living)
+        if (found := hosts_of_environment(self.environ, self._cores)) is not None:
+            return found[0], ListedHosts(keeping_last(found[1]), living)
+        return "this machine", ThisMachine(self.ranks or self._cores)
+
+    @property
+    def origin(self) -> str:
+        """Where the hosts come from, for people."""
+        return self._source[0]
+
+    def hosts_now(self, running: Collection[str] | None) -> Mapping[str, int]:
+        """Return the slots of the hosts, as `Hosts.answering` does."""
+        return self._source[1].answering(running)
+
+    @property
+    def spare_hosts(self) -> list[str]:
+        """The hosts that only take the place of others."""
+        return self._spares_among(self.first.slots)
+
+    @property
+    def is_on_this_machine(self) -> bool:
+        """Whether the job has no other hosts."""
+        return isinstance(self._source[1], ThisMachine)
+
+    @cached_property
+    def _cores(self) -> int:
+        return count_cores(os.sched_getaffinity(0) if self.allocation is None else range(os.cpu_count() or 1))
+
+    @cached_property
+    def first(self) -> Plan:
+        """The plan of the first attempt. Raises UsageError."""
+        slots = self.hosts_now(None)
+        if not slots:
+            raise UsageError(f"{self.origin} names no host")
+        spares = self._spares_among(slots)
+        strength = sum(count for host, count in slots.items() if host not in spares)
+        return place(slots, self.ranks or strength, before={}, spares=spares, needs_all=True, spreads=self._spreads)
+
+    def _spares_among(self, hosts: Collection[str]) -> list[str]:
+        others = [host for host in hosts if not is_this_machine(host)]
+        if isinstance(self.spares, int):
+            spares, text = others[len(others) - self.spares :], str(self.spares)
+            is_possible = self.spares <= min(len(others), len(hosts) - 1)
+        else:
+            spares = [host for host, names in same_hosts(others, self.spares).items() if names]
+            text, is_possible = ",".join(self.spares), len(set(self.spares)) == len(spares) < len(hosts)
+        if not is_possible:
+            raise UsageError(
+                f"--spare-hosts {text} does not fit the hosts of the job, {', '.join(hosts)}: spare hosts are some of "
+                "these, but not this machine. List them in --hostfile or --host, or ask Slurm for more hosts"
+            )
+        return spares
+
+    @property
+    def _spreads(self) -> bool:
+        return self.hosts is not None or bool(_SPREADS.search(" ".join(self.options)))
+
+    def plan(
+        self,
+        before: Plan,
+        first_ranks: int,
+        pulse: Pulse | None,
+        deaths: Mapping[str, int],
+        *,
+        needs_all: bool,
+        running: Collection[str] = (),
+    ) -> Plan:
+        """Return the plan of another attempt. This may take some seconds.
+
+        Parameters
+        ----------
+        before, first_ranks
+            The plan of the last attempt, and the number of ranks of the first one.
+        pulse
+            The last news of the job.
+        deaths
+            How often ranks have died on each host.
+        needs_all
+            Whether the job needs as many ranks as at first.
+        running
+            The hosts that have live ranks.
+        """
+        alive = [host for host, names in same_hosts(before.ranks_of, running).items() if names]
+        can_grow = self.ranks is None and pulse is not None and not needs_all and pulse.needs.recovers_in_place
+        most = pulse.tasks * pulse.ranks_per_worker if pulse is not None and can_grow else 0
+        slots = self.hosts_now(alive)
+        counts = {host: sum(deaths[one] for one in names) for host, names in same_hosts(slots, deaths).items()}
+        needed = () if pulse is not None and pulse.has_copies else alive or before.ranks_of  # for their snapshots
+        suspects = [host for host in slots if counts[host] >= SUSPECT and not (host in needed or is_this_machine(host))]
+        plan = place(
+            self.room(slots),
+            max(first_ranks, most),
+            before=before.ranks_of,
+            spares=self.spare_hosts,
+            strength=first_ranks,
+            suspects=sorted(suspects, key=counts.__getitem__, reverse=True),
+            needs_all=needs_all,
+            spreads=self._spreads,
+        )
+        return replace(plan, slots=slots)
+
+    def room(self, slots: Mapping[str, int]) -> dict[str, int]:
+        """Return how many ranks each of some hosts can take without sharing, given their slots."""
+        usable = {host: count for host, count in slots.items() if host not in self.left_out}
+        return {host: min(count, self._devices(host)) if self.has_devices else count for host, count in usable.items()}
+
+    def fits_devices(self, plan: Plan) -> bool:
+        """Return whether no ranks of a plan have to share a device. NCCL would refuse them."""
+        return not self.has_devices or all(ranks <= self._devices(host) for host, ranks in plan.ranks_of.items())
+
+    def _devices(self, host: str) -> int:
+        """Return for how many ranks a host is known to have devices."""
+        return self.first.ranks_of.get(host) or max(self.first.ranks_of.values())
+
+    # ---- how ----
+
+    @cached_property
+    def launcher(self) -> Launcher:
+        """The launcher of the MPI."""
+        return find_launcher(built_with(), self.environ)
+
+    @cached_property
+    def _threads(self) -> int:
+        counts = (self.environ.get(name, "") for name in ("SLURM_CPUS_PER_TASK", "OMP_NUM_THREADS"))
+        return max(next((int(count) for count in counts if count.isdecimal()), 1), 1)
+
+    def _exceeds_cores(self, plan: Plan) -> bool:
+        """Return whether the ranks of a host need more cores than Slurm has given. It counts each hardware thread."""
+        if self.allocation is None:
+            return False
+        cores = self.allocation.cores * self._cores // (os.cpu_count() or 1)
+        return max(plan.ranks_of.values()) * self._threads > cores
+
+    def _cpus_per_rank(self, allocation: slurm.Allocation, plan: Plan) -> int | None:
+        """Return how many CPUs srun gives each rank. None: all ranks may use all CPUs of the job."""
+        if not self.torch:
+            return self._threads if self._threads > 1 else None
+        if "SLURM_CPUS_PER_TASK" not in self.environ:
+            return None
+        # The workers of loaders need all CPUs, but srun may take the job's number from the environment. So the ranks
+        # ask for their shares of the host.
+        cpus = slurm.cpus_of_hosts(allocation.slots, self.environ)
+        shares = [cpus.get(host, 0) // ranks for host, ranks in plan.ranks_of.items()]
+        return max(min(shares), self._threads)
+
+    @cached_property
+    def _mpi_of_srun(self) -> list[str]:
+        is_chosen = any(option.startswith("--mpi") for option in self.options)
+        return [] if is_chosen else slurm.mpi_option(built_with(), self.environ)
+
+    @cached_property
+    def _shows_steps(self) -> bool:
+        return self.ulfm is None and shows_steps(self.program)
+
+    @cached_property
+    def for_network(self) -> str:
+        """Why a job goes without ULFM although the user has not asked for that. Empty: it does not."""
+        if self.ulfm is False or self.uses_srun or self._shows_steps or not self.launcher.survives_ranks:
+            return ""
+        if (setting := forced_transport(self.options, self.environ)) is not None:
+            if self.ulfm:
+                raise UsageError(f"--ulfm does not work with {setting}: leave out one of them")
+            return f"ULFM does not work with {setting}"
+        if self.ulfm is None and len(self.first.slots) > 1 and "--with-ft" not in self.options:
+            device = lost_to_ulfm(fast_devices(), self.launcher.path)
+            return "" if device is None else f"with --ulfm messages would take TCP in place of {device}"
+        return ""
+
+    @property
+    def without_ulfm(self) -> str:
+        """Why each death takes a new launch. Empty: a job may survive in place."""
+        if self.uses_srun or self.ulfm is False:
+            return "--launcher srun" if self.uses_srun else "--no-ulfm"
+        if self._shows_steps:
+            return "the program uses tg.steps"
+        return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
+
+    def command(
+        self, plan: Plan, *, is_again: bool = False, needs: ProgramNeeds = OF_TASKS, errand: Sequence[str] = ()
+    ) -> Command:
+        """Return the command that starts an attempt.
+
+        Parameters
+        ----------
+        is_again
+            Whether there was another attempt before.
+        needs
+            What the program is known to need. Unless it recovers in place ULFM saves nothing, and its ranks would wait
+            for one that dies before it reaches the loop.
+        errand
+            A program to start in place of the user's.
+        """
+        allocation, cpus = self.allocation, os.cpu_count() or 1
+        # The launcher finds these hosts by itself, and the user's options place the ranks on them.
+        is_of_slurm = allocation is not None and self.hosts is None and not self._listed.words
+        is_as_given = is_of_slurm and not self.spares and plan == self.first
+        is_listed = self.hosts is None and allocation is None and not self.is_on_this_machine
+        where = Where(
+            ranks=plan.ranks,
+            cores=self._cores,
+            threads=self._threads,
+            is_confined=allocation is None and len(os.sched_getaffinity(0)) < cpus,
+            oversubscribed=plan.crowding > 1 or (allocation is not None and allocation.cores > cpus),
+            slots={} if is_as_given else plan.ranks_of,
+            exceeds_slots=plan.crowding > 1,
+            hosts=len(plan.slots if is_as_given else plan.ranks_of),
+            is_here=is_listed and all(map(is_this_machine, plan.ranks_of)),
+            in_slurm=allocation is not None,
+            again=is_again,
+            is_unbound=self.torch or self._exceeds_cores(plan),
+        )
+        if self.is_on_this_machine:
+            where = replace(where, slots={})
+        options, environ = self._listed.others, {**self.environ, "TASKGRAPH_SUPERVISED": ""}
+        program = preloading(self.program, self.environ)
+        if self.torch:
+            program = as_under_torchrun(program, plan.ranks_of, options, self.relaunches, self.environ)
+        program = errand or program
+        if self.uses_srun:
+            if allocation is None:
+                raise UsageError("--launcher srun works only in a Slurm job: start it by sbatch or salloc")
+            options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
+            srun, cpus_per_rank = slurm.find_srun(self.environ), self._cpus_per_rank(allocation, plan)
+            line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)
+            return Command(line, False, where.is_crowded)
+        has_process_group = self.torch and not self.ulfm  # that survives no death
+        ulfm = needs.recovers_in_place and not (has_process_group or self.without_ulfm)
+        line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
+        return Command(line, keeps_children(where, options, environ), where.is_crowded)

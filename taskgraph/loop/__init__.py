@@ -1,1 +1,0 @@
-"""Programs with a main loop, whose variables are saved between two steps."""

@@ -1,1 +1,0 @@
-"""All that depends on the version of Python: bytecode and frames."""

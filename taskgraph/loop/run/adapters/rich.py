@@ -1,7 +1,0 @@
-"""Rich: its console belongs to the process."""
-
-from __future__ import annotations
-
-from taskgraph.loop.run.hints import hints
-
-hints.of_process.add("rich")

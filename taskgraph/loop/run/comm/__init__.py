@@ -1,1 +1,0 @@
-"""`comm`, and all that speaks the language of mpi4py."""

@@ -1,1 +1,0 @@
-"""The state that a program has within libraries, and within its own compiled code."""

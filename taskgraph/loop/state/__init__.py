@@ -1,1 +1,0 @@
-"""The state of a loop program: its variables and all objects that they lead to, saved and restored."""

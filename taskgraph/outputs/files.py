@@ -1,0 +1,626 @@
+"""The output files of this process, from the import of taskgraph to the end of its job."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from taskgraph.checkpoints.place import locate
+from taskgraph.config import Config, from_environment
+from taskgraph.errors import UsageError
+from taskgraph.launch.preload import LIBRARY
+from taskgraph.notices import say
+from taskgraph.outputs import locks, reasons, unseen, way_back
+from taskgraph.outputs.held_files import HeldFiles, Positions
+from taskgraph.outputs.journal import HOME, Destination, FileJournal, born_of
+from taskgraph.outputs.leader import JournalLeader
+from taskgraph.outputs.logs import ChangeLogs
+from taskgraph.outputs.ownership import Ownership
+from taskgraph.outputs.places import JournalPlaces
+from taskgraph.outputs.recorder import PAUSED, FileRecorder
+from taskgraph.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, Progress, is_within
+from taskgraph.outputs.relocation import Relocation
+from taskgraph.outputs.report import FileReport, listed, shown
+from taskgraph.outputs.scope import scope
+from taskgraph.outputs.syncing import Syncer
+from taskgraph.outputs.way_back import UndoOutcome
+from taskgraph.outputs.written_files import Contents, WrittenFiles
+from taskgraph.state.gaps import Gap, note_gap
+from taskgraph.state.origin import own_work
+from taskgraph.system.mpi_finalize import is_job_running
+from taskgraph.system.supervised import SupervisedAttempt
+
+Meet = Callable[[str, int], int]
+"""Waits for all ranks at a place, and returns the largest of their numbers."""
+
+_NAMES = 20
+
+log = logging.getLogger(__name__)
+
+
+class OutputMark(NamedTuple):
+    """What a snapshot has of the output files, apart from the content of small ones.
+
+    Attributes
+    ----------
+    root, journal, segment
+        The working directory, the name of the journal in it, and the segment that begins at this boundary.
+    positions
+        Where the open files of the rank are.
+    names
+        Some files that the journal has followed, to name them if it is lost. Only the rank that trims it has any.
+    launch, stamp
+        Which launch has taken this boundary, and when.
+    shared
+        The files that this rank writes, and that neither the journal nor the snapshot can take back.
+    """
+
+    root: str = ""
+    journal: str = ""
+    segment: int = 0
+    positions: Positions = Positions()
+    names: tuple[str, ...] = ()
+    launch: int = 0
+    stamp: int = 0
+    shared: tuple[str, ...] = ()
+
+
+class OutputFiles:
+    """Records the changes to the files of the program, and takes them back to a boundary.
+
+    Attributes
+    ----------
+    written
+        The files that snapshots contain.
+    mark
+        That of the last boundary.
+    report
+        The files that may differ from those of an undisturbed run.
+    """
+
+    def __init__(self) -> None:
+        self.written, self._held = WrittenFiles(), HeldFiles(self._follows)
+        self._root = _working_directory()
+        self.mark = OutputMark(self._root)
+        self._places = JournalPlaces(self._root, os.environ)
+        self._recorder: FileRecorder | None = None
+        self._why_not = ""
+        self._config: Config | None = None
+        self._named: list[str] = []
+        self._ours: set[str] = set()
+        self._not_ours: set[str] = set()
+        self._launch = 0
+        self._new_journal = ""
+        self._is_first_rank = True
+        self._is_elected = self._has_asked = self._has_checkpoints_here = False
+        self._leader: JournalLeader | None = None
+        self._syncer: Syncer | None = None
+        self.report = FileReport()
+        self._spent_ns = 0
+
+    # ---- before the loop ----
+
+    def listen(self) -> None:
+        """Record the code before the loop. What it destroys is kept only if there is a run that it may resume."""
+        outputs = from_environment("outputs", os.environ)
+        if outputs is False or self._places.directory.name.startswith("of-taskgraph"):
+            return
+        try:
+            self._recorder = FileRecorder(self._root)
+        except (OSError, AttributeError) as error:
+            self._why_not = f"the library that records changes to files cannot be loaded: {error}"
+            return
+        with suppress(UsageError):  # the job says so, if there is one
+            self._follow(outputs, [])
+            self._recorder.follow_children()
+            if not self._places.directory.exists():
+                self._recorder.record_start(None)
+                return
+            self._places.begin_start()
+            self._recorder.settings.born_ns = self._places.oldest_birth()
+            self._recorder.settings.is_relaunch = self._places.is_relaunch()
+            self._recorder.record_start(self._places.start)
+
+    def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Take in an audit event."""
+        self.written.hear(event, arguments)
+        if self._recorder is not None:
+            if self._config is None and is_job_running():  # that of `taskgraph.run`, or a graph
+                self._recorder.stop()
+            self._recorder.hear(event, arguments)
+
+    def ask(self, config: Config, *, will_resume: bool) -> None:
+        """Note that the program asks whether it resumes. If so, let it find its files as they were at a boundary."""
+        self._has_asked = True
+        if self._recorder is not None and config.outputs and will_resume:
+            with self._unrecorded():
+                self._configure(config)
+                attempt = SupervisedAttempt.of(config.supervised)
+                has_ended = attempt is not None and attempt.number > 0
+                for journal in map(FileJournal, self._places.journals()):
+                    way_back.go_back_early(journal, self._places, self._is_named, has_ended=has_ended)
+
+    def configure(self, config: Config) -> None:
+        """Take the options of the job that is about to start."""
+        self._config = config
+        if self._recorder is not None and not (config.outputs and self._can_resume):
+            self._recorder.stop()
+            self._recorder = None
+        with self._unrecorded():
+            self._configure(config)
+
+    def _configure(self, config: Config) -> None:
+        own = [config.proof, config.directory, config.record]
+        if config.checkpoint is not None and (store := locate(config.checkpoint, os.environ)).is_local:
+            own += [store.path, f"{store.path}/{config.name}"]
+            self._has_checkpoints_here = is_within(store.path, self._root)
+        self._follow(config.outputs, list(filter(None, own)))
+        if self._recorder is not None:
+            self._places.name_job(config)
+
+    def _follow(self, outputs: object, own: list[str]) -> None:
+        self._named = [os.path.realpath(one) for one in outputs] if isinstance(outputs, tuple) else []
+        if self._recorder is not None:
+            self._recorder.follow(scope(self._root, self._named, own))
+
+    def _follows(self, path: str) -> bool:
+        return self._recorder is not None and self._recorder.follows(path)
+
+    def _is_named(self, path: str) -> bool:
+        return any(is_within(os.path.join(self._root, path), one) for one in self._named)
+
+    def _is_ours(self, path: str) -> bool:
+        is_made = path in self.written.emptied or (path in self.written.made and not self._follows(path))
+        return is_made or path in self._ours or self._is_named(path)
+
+    def begin_loop(self) -> None:
+        """Find the files that are open at the start of an outermost loop."""
+        self._held.find_all()
+        logs = [one.path for one in self._held.of_libraries if one.is_log]
+        self.written.begin_loop(logs)
+        self._ours.update(logs)
+
+    def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
+        """Begin a journal, unless the job resumes. All ranks call this."""
+        self._is_first_rank = is_first_rank
+        records = self._take_over()
+        why_not = self._why_not or self._why_unseen
+        own = secrets.randbits(48) | bool(why_not) << 48
+        self._launch = meet("at the start of the job", own)
+        if why_not and own == self._launch and self._can_resume:  # one rank speaks for all
+            log.warning("not all files go back after a failure: %s", why_not)
+        born = -meet("at the start of the journal", -(_start_of_process() // 1000)) * 1000  # a number has 53 bits
+        self._new_journal = self._places.new_name(self._launch, meet("at its name", self._places.command), born)
+        if not resumes:
+            self._begin_anew(records, meet)
+            self._name_gaps()
+
+    @property
+    def _why_unseen(self) -> str:
+        """Why the library is not in a rank that ``taskgraph run`` has started. Empty if it is."""
+        if self._recorder is None or self._recorder.is_preloaded or not (self._config and self._config.supervised):
+            return ""
+        return (
+            f"what compiled code writes is not seen, since {LIBRARY.name} is not in LD_PRELOAD. If the ranks run in a "
+            f"container, set LD_PRELOAD={LIBRARY} within it"
+        )
+
+    def _take_over(self) -> list[Change]:
+        """Return records that say which files the code before the loop has made its own."""
+        ownership = Ownership()
+        with self._unrecorded(), suppress(DamagedJournal):
+            for record in self._recorder.records_of_start() if self._recorder else ():
+                ownership.take(record)
+        paths = {path for path, one in ownership.files.items() if one.is_ours}
+        paths |= {one.removeprefix(f"{self._root}/") for one in self.written.emptied if self._follows(one)}
+        self._ours.update(os.path.join(self._root, path) for path in paths)
+        return [Change("emptied", START, "", path) for path in sorted(paths)]
+
+    def _begin_anew(self, records: list[Change], meet: Meet) -> None:
+        self.mark = OutputMark(self._root, self._new_journal)
+        if self._recorder is not None and self._is_first_rank:
+            with self._unrecorded(), suppress(OSError):
+                self._keep_previous_run()
+        meet("before the journal begins", 0)
+        if self._recorder is not None:
+            self._recorder.stop()
+            with self._unrecorded(), suppress(OSError):
+                self._places.clear(but=self.mark.journal)
+                if records:
+                    self._journal.logs.append(0, records)
+            self._record_loop()
+
+    def _keep_previous_run(self) -> None:
+        """Keep what the code before the loop has destroyed of a finished run of this job."""
+        assert self._config is not None
+        journal = self._journal
+        # A journal whose name does not say when it was born does not say whether it is finished either.
+        if any((one / "finished").exists() or not born_of(one.name) for one in self._places.journals()):
+            journal.previous.begin()
+            say(f"what this run overwrites of the finished one is kept in {shown(journal.previous.directory)}")
+        for logs in map(ChangeLogs, self._places.starts()):
+            journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
+
+    def _record_loop(self) -> None:
+        assert self._recorder is not None
+        assert self._config is not None
+        recorder, journal = self._recorder, self._journal
+        recorder.settings.born_ns = born_of(self.mark.journal)
+        recorder.settings.previous = os.fsencode(journal.previous.directory)
+        recorder.record_loop(journal.directory, self.mark.segment, self._config.outputs_limit_mb << 20)
+        self._syncer = Syncer(recorder.settings.rank_process, self._unrecorded)
+        for one in (*self._held.mapped, *(one.path for one in self._held.descriptors)):
+            if one in self._not_ours:
+                recorder.disown(one)
+        self._hold()
+
+    def _name_gaps(self) -> None:
+        """Name the open files that a resume would not bring back."""
+        assert self._config is not None
+        sees_all = self._recorder is not None and self._recorder.is_preloaded
+        unseen = [one for one in self._held.reopened if not (self._has_asked or (sees_all and self._follows(one)))]
+        remedy = "open it with 'a' if tg.resuming() else 'w'"
+        for path in unseen:
+            if not self._config.outputs:
+                log.warning("%s stays open across steps, and does not go back: %s", path, remedy)
+            elif self._can_resume:
+                better = "list it in outputs=" if sees_all else "start the job by 'taskgraph run'"
+                why = "open across steps in a library whose writes are not recorded"
+                note_gap(Gap(listed([path]), why, f"Either {better}, or {remedy}"))
+        for path, form in self._held.without_adapter(but=self.written):
+            why = f"open across steps in compiled code, which keeps a part of such a file ({form}) in its memory"
+            note_gap(Gap(listed([path]), why, "Open and close it within each step"))
+
+    @property
+    def _can_resume(self) -> bool:
+        return self._config is not None and (self._config.checkpoint or self._config.supervised) is not None
+
+    # ---- boundaries ----
+
+    @property
+    def _journal(self) -> FileJournal:
+        return self._places.journal(self.mark.journal)
+
+    @contextmanager
+    def _unrecorded(self) -> Iterator[None]:
+        with own_work(), nullcontext() if self._recorder is None else self._recorder.phase(PAUSED):
+            yield
+
+    @contextmanager
+    def committing(self, *, has_calls: bool) -> Iterator[None]:
+        """Let what this thread writes never be undone."""
+        if self._recorder is None:
+            yield
+            return
+        if has_calls:
+            self._flush_streams()
+        with self._recorder.phase(COMMIT):
+            try:
+                yield
+            finally:
+                if has_calls:
+                    self._flush_streams()
+
+    def flush(self) -> None:
+        """Complete all files for a boundary. All ranks call this.
+
+        Raises
+        ------
+        UsageError
+            A library cannot now.
+        """
+        self.written.flush()
+        self._held.flush_libraries()
+        with self._unrecorded():
+            self._held.find(has_maps=self._recorder is not None and bool(self._recorder.settings.has_maps))
+        self._flush_streams()
+
+    def _flush_streams(self) -> None:
+        self.written.flush()
+        for one in self._held.descriptors:
+            if self._recorder is not None and self._recorder.flush(one.fd) < 0:
+                why = "a std::fstream that was moved after it was opened, so its buffer is not found"
+                note_gap(Gap(listed([one.path]), why, "Open it in its final place, or within each step"))
+        self._held.flush_streams()
+
+    def contents(self) -> Contents:
+        """Return what the small files of the job contain now."""
+        self.written.flush()
+        if self._config is None or not self._config.outputs:
+            return {}
+        with own_work():
+            return self.written.take(self._is_ours, self._follows)
+
+    def clock(self) -> int:
+        """Return the time by which this rank orders its records, in microseconds."""
+        return (time.time_ns() + (self._recorder.settings.clock_ns if self._recorder else 0)) // 1000
+
+    def advance(self, boundary: int, latest: int = 0) -> OutputMark:
+        """Begin the next segment, once all ranks have flushed and wait. Return the mark for the snapshot.
+
+        Parameters
+        ----------
+        latest
+            The largest `clock` of all ranks when they began to wait. A clock that is still behind it is set forward.
+        """
+        previous, recorder = self.mark.segment, self._recorder
+        if recorder is not None:
+            recorder.settings.clock_ns += max(latest - self.clock(), 0) * 1000
+        self.mark = self.mark._replace(
+            segment=max(boundary, previous + 1),
+            positions=self._held.positions(),
+            launch=self._launch,
+            stamp=self.clock() * 1000,
+            shared=self._shared(),
+        )
+        locks.close_unlocked()
+        if recorder is None:
+            return self.mark
+        with recorder.phase(LOOP):
+            recorder.settle(but={one.path for one in self._held.descriptors})
+        with self._unrecorded(), suppress(OSError):
+            self._elect()
+            if self._leader is not None:
+                begun = self._journal.begin(self.mark.segment, previous, recorder.settings.rank_process)
+                self.mark = self.mark._replace(names=tuple(dict.fromkeys([*begun, *self.mark.names]))[:_NAMES])
+                self._leader.trimmer.note(self.mark.segment)
+        recorder.begin_segment(self.mark.segment)
+        with recorder.phase(LOOP):
+            self._hold()
+        if recorder.settings.failures:
+            remedy = "Start the job in a directory that has room, or say outputs=False"
+            note_gap(Gap(HOME, "a directory that cannot be written, so output files do not go back", remedy))
+        return self.mark
+
+    def _shared(self) -> tuple[str, ...]:
+        if self._config is None or not self._config.outputs or self._recorder is None:
+            return ()
+        return tuple(path for path in self.written.changed() if not (self._follows(path) or self._is_ours(path)))
+
+    def note_progress(self, reached: Progress, until: Progress) -> None:
+        """Note how far all ranks have come, and how far they go before they meet again."""
+        if self._recorder is None:
+            return
+        self._recorder.settings.loop, self._recorder.settings.step = until
+        if self._leader is not None and self._leader.due is not None and self._leader.due <= reached:
+            with self._unrecorded():
+                self._leader.put_back(self.mark.segment)
+            self.report.flush()
+
+    def sync(self) -> None:
+        """Sync what this rank has changed to the disk. The thread that writes a checkpoint calls this first."""
+        if self._syncer is None:
+            return
+        if failed := self._syncer.sync(self._journal.logs, Path(self._root), self.mark.segment):
+            outputs = [str(path) for path in failed if HOME not in path.parts and not path.is_dir()]
+            with self._unrecorded():
+                self.report.name(dict.fromkeys(outputs or [HOME], reasons.UNSYNCED), self._journal)
+            self.report.flush()
+
+    def _elect(self) -> None:
+        if self._recorder is not None and not self._is_elected and self._journal.directory.exists():
+            assert self._config is not None
+            self._is_elected = True
+            if self._journal.elect(self._launch):
+                self._leader = JournalLeader(self._journal, self._config, self._recorder, self.report)
+                way_back.mark_as_running(self._journal)
+
+    def _hold(self) -> None:
+        """Record the open files, with the bytes that may be overwritten unseen."""
+        assert self._recorder is not None
+        recorder = self._recorder
+        for one in self._held.descriptors:
+            if recorder.is_preloaded:
+                blind_from = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
+            else:
+                blind_from = 0 if one.flags & os.O_RDWR and self._is_ours(one.path) else None
+            recorder.hold(one.path, one.fd, blind_from)
+        for path in self._held.mapped:
+            recorder.hold(path, -1, 0)
+        for file in self._held.of_libraries:
+            if self._follows(file.path):
+                recorder.note("drained", file.path)
+
+    def spent_s(self) -> float:
+        """Return the time that copies for the journal have taken since the last call."""
+        before, self._spent_ns = self._spent_ns, self._recorder.settings.spent_ns if self._recorder else 0
+        return (self._spent_ns - before) / 1e9
+
+    # ---- resuming ----
+
+    def relocation(self, saved: OutputMark | None) -> Relocation | None:
+        """Return how the run was copied or moved since a mark. None: it was not, or only starts from elsewhere."""
+        if saved is None or is_within(self._root, saved.root) or is_within(saved.root, self._root):
+            return None
+        is_here = self._has_checkpoints_here or (self._places.directory / saved.journal).exists()
+        return Relocation(saved.root, self._root, self.written) if is_here else None
+
+    def restore(self, saved: OutputMark | None, contents: Contents, meet: Meet, *, is_edited: bool) -> None:
+        """Take the files back to a boundary. All ranks call this, when the state is accepted.
+
+        Parameters
+        ----------
+        saved
+            None if the state is from a release without journals.
+        """
+        assert self._config is not None
+        if move := self.relocation(saved):
+            assert saved is not None
+            saved = saved._replace(positions=saved.positions.renamed(move.path))
+            contents = {move.path(path): one for path, one in contents.items()}
+        with suppress(UsageError):
+            self.flush()
+        if not self._config.outputs:
+            return
+        mark = OutputMark(self._root) if saved is None else saved
+        self.mark = mark._replace(root=self._root, journal=mark.journal or self._new_journal)
+        names = {} if is_edited else self._held.earlier_names(mark.positions)
+        names = {now: then for now, then in names.items() if then in contents or os.path.exists(then)}
+        for path in names.keys() & self._held.pinned:
+            why = f"a new file in place of {listed([names.pop(path)])}, and cannot be closed to go on in that one"
+            note_gap(Gap(listed([path]), why, "Give it the same name at each start"))
+        self._held.close(mark.positions)
+        with self._unrecorded():
+            if self._recorder is not None:
+                self._journal.pin(self._held.pinned)
+            if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
+                self._elect()
+            meet("before the files go back", 0)
+            if self._recorder is not None:
+                self._recorder.stop()
+            outcome = self._undo(mark, is_edited=is_edited)
+            meet("while the files go back", 0)
+            outcome = outcome or way_back.published(self._journal, self._launch)
+            stay = self._restore_contents(contents, mark, outcome, has_all=saved is None and not is_edited)
+            meet("after the files have gone back", 0)
+            offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
+            self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
+            self._drop(names)
+            if unopened := self._held.not_open_again(mark.positions, names):
+                self.report.warn(
+                    f"a step had left {listed(unopened)} open: if a later one opens it anew, that may empty it. Open "
+                    "it before the loop"
+                )
+            self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
+            self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
+        self._go_on(mark, names, outcome)
+        self.report.flush()
+
+    def _undo(self, mark: OutputMark, *, is_edited: bool) -> UndoOutcome | None:
+        """Take the files of the journal back, if this rank is the one to do that."""
+        self._elect()
+        if self._leader is None:
+            return None
+        to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names)
+        outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch)
+        way_back.publish(self._journal, self._launch, outcome)
+        if outcome.is_complete:
+            self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)
+        else:  # it was moved away, and another rank may look after the next one
+            self._leader, self._is_elected = None, False
+        return outcome
+
+    def _restore_contents(
+        self, contents: Contents, mark: OutputMark, outcome: UndoOutcome, *, has_all: bool
+    ) -> set[str]:
+        """Restore from the snapshot what the journal has not taken back. Name the files that stay, and return them."""
+        left, held = dict(outcome.left), set(mark.positions.paths)
+        own = dict.fromkeys(mark.shared, reasons.TEMPORARY)
+        if not outcome.is_complete:
+            own |= {os.path.join(self._root, path): reasons.NO_JOURNAL for path in mark.names}
+        for path, (content, is_changed) in contents.items():
+            is_lost = left.get(path) in reasons.WITHOUT_WAY_BACK
+            is_decided = outcome.is_complete and self._follows(path) and not is_lost
+            is_of_original = mark.root != self._root and not is_within(path, self._root) and path not in self.written
+            is_wanted = path in held or ((is_changed or has_all) and os.path.isfile(path))
+            if is_wanted and not (is_decided or is_of_original):
+                why = self.written.restore(path, content, self._journal.stash)
+                if not is_lost:
+                    own[path] = why
+                elif not why:
+                    del left[path]
+        own |= dict.fromkeys(self._held.make_missing(mark.positions), reasons.MISSING)
+        if self._recorder is not None and not self._recorder.is_preloaded:  # nobody has seen compiled code make them
+            left |= {
+                path: reasons.UNSEEN for path in held if left.get(path) == reasons.FOREIGN and path not in self.written
+            }
+        own = self._unseen(mark, outcome, but={*left, *own}) | own
+        self.report.name((left if self._leader is not None else {}) | own, self._journal if self._recorder else None)
+        return {*left, *(path for path, why in own.items() if why)}
+
+    def _unseen(self, mark: OutputMark, outcome: UndoOutcome, but: set[str]) -> dict[str, str]:
+        """Return the files whose changes the journal may have missed, with the reason."""
+        is_preloaded = self._recorder is not None and self._recorder.is_preloaded
+        if is_preloaded and outcome.is_complete:
+            return {}
+        found = unseen.cut_short(mark.positions.streams)
+        if self._why_unseen and self._is_first_rank and mark.stamp:
+            changed = unseen.changed_since(self._root, mark.stamp, self._follows)
+            found += [path for path in changed if path not in outcome.ours and path not in self.written]
+        return dict.fromkeys(set(found) - but, reasons.NO_JOURNAL if is_preloaded else reasons.UNSEEN)
+
+    def _drop(self, names: Mapping[str, str]) -> None:
+        """Remove the files that this run has made under new names, and the directories that it has made for them."""
+        for path in map(Path, filter(self._ours.__contains__, names)):
+            with suppress(OSError):
+                path.unlink()
+                while str(path := path.parent) in self._ours:
+                    path.rmdir()
+
+    def _go_on(self, mark: OutputMark, names: Mapping[str, str], outcome: UndoOutcome) -> None:
+        if self._recorder is not None:
+            if not outcome.is_complete:
+                own = (one.removeprefix(f"{self._root}/") for one in sorted(self._ours) if self._follows(one))
+                with self._unrecorded(), suppress(OSError):
+                    if records := [Change("emptied", START, "", path) for path in own]:
+                        self._journal.logs.append(mark.segment, records)
+            with self._unrecorded():
+                shutil.rmtree(self._places.start, ignore_errors=True)
+                self._held.find(has_maps=True)
+            self._record_loop()
+        self._held.reopen(mark.positions, names)
+        self.begin_loop()
+        self._name_gaps()
+
+    # ---- the end ----
+
+    def leave(self) -> None:
+        """Note how this process leaves its files, since the job has stopped."""
+        if self._recorder is not None:
+            self.written.flush()
+            self._recorder.settle_all()
+        if self._leader is not None:
+            with self._unrecorded():
+                self.report.collect(self._journal)
+
+    def leave_at_exit(self) -> None:
+        """Do the same where no library sees the program close them."""
+        if self._recorder is not None and self._config is not None:
+            with self._unrecorded():
+                self._held.find(has_maps=False)
+            self._recorder.settle(but={one.path for one in self._held.descriptors})
+
+    def conclude(self) -> None:
+        """Follow up on the last undo when the program has ended on all ranks, and list the outputs for a proof."""
+        if self._leader is None or self._config is None:
+            return
+        with self._unrecorded():
+            self._leader.conclude(self.mark.segment)
+            if self._config.proof is not None:
+                with suppress(OSError, DamagedJournal):
+                    outputs = self._journal.outputs(self._is_named)
+                    Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
+        self.report.flush()
+
+    def finish(self) -> None:
+        """Remove what is no longer needed, since the job has finished. One with checkpoints may get more steps."""
+        if self._recorder is None or self._config is None:
+            return
+        with self._unrecorded():
+            if self._leader is not None:
+                self._leader.finish()
+            if self._config.checkpoint is None:
+                self._recorder.stop()
+                self._places.clear()
+            self._places.remove_empty()
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/"
+
+
+def _start_of_process() -> int:
+    """Return when this process began, in nanoseconds since 1970."""
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,107 @@
+"""Tell the user what an undo has done, and which files may differ from those of an undisturbed run."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from taskgraph.notices import say
+from taskgraph.outputs import reasons
+from taskgraph.outputs.journal import FileJournal
+from taskgraph.outputs.plan import UndoPlan
+
+_SHOWN = 5
+
+log = logging.getLogger(__name__)
+
+
+class FileReport:
+    """The files that may differ. The journal has those of all ranks and launches, for the last line of the job.
+
+    Warnings wait for `flush`. The program may send them to a log of its own, and they must not get into that while it
+    is being undone, or while the journal does not count this thread's writes.
+    """
+
+    def __init__(self) -> None:
+        self._unsaid: dict[str, str] = {}
+        self._warnings: list[str] = []
+
+    def warn(self, text: str) -> None:
+        """Add a warning."""
+        self._warnings.append(text)
+
+    def flush(self) -> None:
+        """Log the warnings."""
+        warnings, self._warnings = self._warnings, []
+        for text in warnings:
+            log.warning("%s", text)
+
+    def name(self, files: Mapping[str, str], journal: FileJournal | None) -> None:
+        """Warn of some files, given with their reasons."""
+        files = {shown(path): why for path, why in files.items() if why}
+        for why in dict.fromkeys(files.values()):
+            paths = listed(path for path in files if files[path] == why)
+            if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED):
+                self.warn(f"these files may differ from those of an undisturbed run: {paths} ({why})")
+            else:
+                self.warn(f"these files do not go back, and may differ from an undisturbed run: {paths} ({why})")
+        files = {path: why for path, why in files.items() if why != reasons.CACHE}
+        if files and not (journal is not None and _is_stored(files, journal.directory)):
+            self._unsaid |= files
+
+    def collect(self, journal: FileJournal) -> None:
+        """Take over the files that all ranks have named. One rank does this."""
+        for note in journal.directory.glob("differ.*"):
+            with suppress(OSError, ValueError):
+                self._unsaid |= json.loads(note.read_text())
+
+    def sum_up(self) -> None:
+        """Print the last line."""
+        files, self._unsaid = self._unsaid, {}
+        parts = (
+            f"{listed(path for path in files if files[path] == why)} ({why.partition(':')[0].partition(';')[0]})"
+            for why in sorted(set(files.values()))
+        )
+        if files:
+            say(f"these files may differ from those of an undisturbed run: {'; '.join(parts)}")
+
+
+def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
+    try:
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        (directory / f"differ.{secrets.token_hex(4)}").write_text(json.dumps(files))
+    except OSError:
+        return False
+    return True
+
+
+def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
+    """Name the files that have gone back."""
+    steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
+    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others get a warning
+    newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
+    gone = {path for path in newest if not os.path.lexists(journal.root / path)}
+    passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
+    if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
+        stash = journal.stash.directory
+        kept = f"; what that took away is in {shown(stash)} until the job writes it again" if stash.exists() else ""
+        say(f"undid the later changes to {listed(undone)}{kept}")
+
+
+def listed(paths: Iterable[str]) -> str:
+    """Return the first few of some paths, for a message."""
+    names = sorted({shown(path) for path in paths})
+    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+
+
+def shown(path: str | Path) -> str:
+    """Return a path as the user would write it."""
+    try:
+        return str(path).removeprefix(f"{os.getcwd()}/")
+    except FileNotFoundError:
+        return str(path)

@@ -1,0 +1,138 @@
+"""Keep the ledger of a run on this rank, and tell the supervisor how the job is."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from taskgraph.config import Config
+from taskgraph.engine.sidecar.periodic import TICK_S
+from taskgraph.engine.site import Site, from_all
+from taskgraph.etcd.coordinator import Coordinator
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import JobPosition, Pulse
+from taskgraph.system.launcher import survives
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+PULSE_S = 0.25
+_END_S = 10.0
+"""How long a launcher without ULFM may take to end a job after a death, in seconds."""
+
+
+def open_ledger(communicator: Intracomm, site: Site, decision: Decision) -> tuple[Ledger, int]:
+    """Return the ledger that earlier attempts have left, and how many ranks share a slot. All ranks call this."""
+    attempt = site.attempt
+    is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
+    own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
+    ledger, crowding = next(filter(None, from_all(communicator, own)), (None, 1)) if attempt else (None, 1)
+    load = decision.layout.load * crowding
+    if ledger is None:
+        return Ledger(load, load, at=time.time()), crowding
+    ledger.relaunch(time.time(), load)
+    return ledger, crowding
+
+
+class Account:
+    """The periodic task of a rank that notes the steps of the job. Each rank does, since any may be left at the end.
+
+    Parameters
+    ----------
+    crowding
+        How many ranks share a slot.
+    position
+        Returns how far the tasks of this rank are.
+    """
+
+    needs_etcd = False
+
+    def __init__(
+        self,
+        config: Config,
+        site: Site,
+        decision: Decision,
+        ledger: Ledger,
+        crowding: int,
+        position: Callable[[], JobPosition],
+    ) -> None:
+        self._config, self._site, self._crowding, self._position = config, site, crowding, position
+        self.ledger = ledger
+        self._lock = threading.Lock()
+        self._began_at: float | None = None
+        self._recovered_at = -math.inf
+        self._last_seen = JobPosition("step", 0, is_in_loop=False)
+        self._is_beside = site.attempt is not None and site.attempt.supervisor() is not None
+        self._adopt(decision)
+
+    def _adopt(self, decision: Decision) -> None:
+        self._decision, layout, machines = decision, decision.layout, self._site.machines
+        here = [rank for rank in decision.live if machines[rank] == machines[self._site.rank]]
+        self._tells = self._is_beside and self._site.rank == next(filter(layout.primaries_of, here), here[0])
+        self._has_copies = self._tells and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
+
+    def resumed(self, decision: Decision, since: float) -> None:
+        """Record a recovery. `since` is when the epoch began that the failure has ended."""
+        with self._lock:
+            self._recovered_at = time.monotonic()
+            self.ledger.failures += 1
+            self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
+            self.ledger.interrupt(time.time(), decision.layout.load * self._crowding, since)
+            self._adopt(decision)
+            if self._tells:  # at once: the job is slower until the supervisor knows
+                self._tell(self._last_seen)
+
+    def paused(self, seconds: float) -> None:
+        """Record how long the job has stood still for that recovery."""
+        with self._lock:
+            self.ledger.pause(seconds)
+
+    def run(self, coordinator: Coordinator, now: float) -> float:
+        """Note the steps, and give a pulse."""
+        with self._lock:
+            position = self._position()
+            if position.is_in_loop:
+                self._note(position)
+            self._last_seen = position
+            if self._tells:
+                self._tell(position)
+        return PULSE_S if self._tells or self._decision.layout.primary(0) == self._site.rank else TICK_S
+
+    def close(self, position: JobPosition) -> Ledger:
+        """Return the ledger. Other code has followed the last steps, so they count only right after a failure."""
+        with self._lock:
+            if position.done and self.ledger.interrupted_at is not None:
+                self.ledger.note(time.time(), position.earlier + position.done, self.ledger.loop)
+            return self.ledger
+
+    def finish(self, coordinator: Coordinator) -> None:
+        """Do nothing."""
+
+    def _note(self, position: JobPosition) -> None:
+        now = time.time()
+        self._began_at = self._began_at or now
+        self.ledger.note(now, position.earlier + position.done, position.earlier)
+
+    def _tell(self, position: JobPosition) -> None:
+        config, decision, attempt = self._config, self._decision, self._site.attempt
+        assert attempt is not None
+        self.ledger.alive_at = time.time()
+        pulse = Pulse(
+            attempt=attempt.number,
+            position=position,
+            began_at=self._began_at,
+            tasks=config.num_tasks,
+            ranks=len(decision.live),
+            hosts=list(decision.ranks_of),
+            ledger=self.ledger,
+            ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
+            needs=config.needs,
+            has_copies=self._has_copies,
+            expects_end=not survives(os.environ) and time.monotonic() < self._recovered_at + _END_S,
+        )
+        attempt.tell(pulse)

@@ -1,0 +1,135 @@
+"""Runs a job of one rank in this process, without MPI, etcd and threads. Meant for debugging."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable
+from contextlib import closing, nullcontext
+from dataclasses import replace
+
+from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
+from taskgraph.checkpoints.check import CheckRecorder
+from taskgraph.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
+from taskgraph.checkpoints.single_process import SingleProcessCheckpoints
+from taskgraph.engine.site import HERE
+from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.worker import Worker
+from taskgraph.errors import TaskgraphError
+from taskgraph.ids import Epoch
+from taskgraph.protocol.ending import JobEnded
+from taskgraph.protocol.placement import Layout, assign
+from taskgraph.rank.error_ending import ending_of_error
+from taskgraph.rank.observer import Observer
+from taskgraph.rank.probes.checked import CheckedCheckpoints
+from taskgraph.rank.probes.injection import refuse_in_one_process
+from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point_alone
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.snapshot_interface import NoSnapshots
+
+log = logging.getLogger(__name__)
+
+
+class Alone(NoControl):
+    """Reports the progress of the only rank to the observer, and ends a job that has stopped early.
+
+    Attributes
+    ----------
+    rehearse
+        Called between two epochs; None: not asked for.
+    """
+
+    def __init__(self, observer: Observer, checkpoints: SingleProcessCheckpoints | None) -> None:
+        self._observer = observer
+        self._checkpoints = checkpoints
+        self._begun: Epoch = -1
+        self.rehearse: Callable[[Epoch], None] | None = None
+
+    def begins(self, epoch: Epoch) -> bool:
+        """Report the progress. Return True: the epoch may begin."""
+        self._begun = epoch
+        self._observer.progress(epoch)
+        if epoch and self.rehearse is not None:
+            self.rehearse(epoch)
+        return True
+
+    def needs_boundary(self) -> bool:
+        """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        return self._checkpoints is not None and self._checkpoints.is_stopping
+
+    def finishing(self) -> None:
+        """Show the final progress and release the terminal, so that the tasks can use it."""
+        self._observer.progress(self._begun + 1)
+        self._observer.close()
+
+
+def run_alone(definition: JobDefinition, observer: Observer) -> int:
+    """Run every task in this process, and return the status of the job. Exceptions of user code are not wrapped.
+
+    Raises
+    ------
+    TaskgraphError
+        User code called ``sys.exit()`` or ``sys.exit(0)`` in the middle of the job, which would look like success.
+    """
+    # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
+    definition = replace(definition, config=replace(definition.config, protect_every=1))
+    config = definition.config
+    refuse_in_one_process(config.faults)
+    if config.record is not None:
+        log.warning("record=%r has no effect without a launcher: start the program by 'taskgraph run'", config.record)
+    layout = assign(config.num_tasks, [HERE], config.backups, config.placement)
+    heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
+    with nullcontext() if heartbeat is None else closing(heartbeat):
+        return _run(definition, observer, layout, heartbeat)
+
+
+def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbeat: HeartbeatWriter | None) -> int:
+    config = definition.config
+    resume_point = find_resume_point_alone(config, layout, heartbeat)
+    if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
+        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(
+            lambda own, function: function([own])
+        )
+        observer.resumes(name, resume_point.where(config.checkpoint))
+    checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
+    if checkpoints is not None and definition.hooks.with_checkpoints is not None:
+        definition.hooks.with_checkpoints(checkpoints)
+    control = Alone(observer, checkpoints)
+    worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
+    if config.rehearse and not definition.returns_result:  # the tasks of loop programs do this themselves
+        control.rehearse = worker.rehearse
+    finished = False
+    try:
+        if checkpoints is not None:
+            checkpoints.open()
+        status = worker.run()
+        finished = True
+        return status
+    except JobEnded as ended:
+        observer.failed(ended.ending)
+        return ended.ending.status
+    except BaseException as error:
+        if checkpoints is not None:
+            checkpoints.save_before_error()
+        if not isinstance(error, SystemExit) or error.code:
+            raise
+        task, epoch = worker.where()
+        raise TaskgraphError(ending_of_error(error, 0, task, epoch).describe()) from error
+    finally:
+        worker.close()
+        if checkpoints is not None:
+            checkpoints.close(finished=finished)
+        observer.close()
+
+
+def _checkpoints(
+    definition: JobDefinition, resume_point: ResumePoint, heartbeat: HeartbeatWriter
+) -> SingleProcessCheckpoints:
+    config, run = definition.config, resume_point.run
+    catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
+    plan = None if config.needs.calls_engine else config.check_plan
+    if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
+        return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
+    return SingleProcessCheckpoints(
+        config, run, catalog, resume_point.decision.boundary, locate=definition.hooks.locate
+    )

@@ -1,0 +1,346 @@
+"""The background threads of a rank: its sidecar, the watch on another rank's process, and its sampler."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import threading
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from taskgraph.checkpoints.gate import Gate
+from taskgraph.checkpoints.writer import CheckpointThread
+from taskgraph.engine.host.roster import leave
+from taskgraph.engine.host.stacks import StacksOnRequest, stacks_on_demand
+from taskgraph.engine.keeper.guard import KeeperGuard
+from taskgraph.engine.sidecar.etcd_state import Patience
+from taskgraph.engine.sidecar.periodic import Show
+from taskgraph.engine.sidecar.recovery import Recovery
+from taskgraph.engine.sidecar.sidecar import Sidecar
+from taskgraph.engine.sidecar.stall import StallWatch
+from taskgraph.engine.site import ROOT, Site
+from taskgraph.errors import CoordinatorError
+from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.ids import Epoch, Generation, Rank, SidecarId
+from taskgraph.protocol import crowds
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending, without_result
+from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
+from taskgraph.protocol.failover import Failover
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
+from taskgraph.rank.account import Account
+from taskgraph.rank.control import report_if_first
+from taskgraph.rank.directory_watch import DirectoryWatch
+from taskgraph.rank.exit import exit_for_relaunch, exit_now
+from taskgraph.rank.observer import Observer
+from taskgraph.rank.peer_watch import PeerProcessWatch
+from taskgraph.rank.rank_listener import RankListener
+from taskgraph.rank.watching import Watching
+from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.slots import SlotDir
+from taskgraph.system.host_directory import HostDir
+from taskgraph.system.rank_status import RankStatusTable
+from taskgraph.watch.recorder import Sources
+from taskgraph.watch.timeline import Recovered, Timeline
+
+log = logging.getLogger(__name__)
+
+_PRINTING_RANKS = 16
+"""How many ranks compete to print an ending that no rank has printed."""
+_SNAPSHOT_S = 4.0
+"""How long a rank waits at a pause for its main thread to write the snapshots of the boundary, in seconds."""
+_REPORT_S = 2.0
+"""How long a process that is about to exit waits until etcd has received the reason, in seconds."""
+
+
+class Shared(NamedTuple):
+    """The memory that the ranks of a host and its keeper share."""
+
+    rank_status: RankStatusTable
+    slots: SlotDir
+    commits: CommitRecords
+
+    @classmethod
+    def open(cls, directory: HostDir) -> Shared:
+        """Map the shared memory of a host."""
+        return cls(
+            RankStatusTable.open(directory.rank_status),
+            SlotDir.open(directory.slots),
+            CommitRecords.open(directory.commits),
+        )
+
+
+class BackgroundThreads:
+    """The background threads of one rank. As a context manager it starts and ends them.
+
+    Parameters
+    ----------
+    coordinator
+        The connection of this rank to etcd.
+    decision
+        The decision of generation 0.
+    gate
+        Stops this rank at a boundary if it is the root.
+    ledger, crowding
+        As `open_ledger` returns them.
+    checkpointing
+        The thread that writes this rank's checkpoints. None: the job writes none.
+    """
+
+    def __init__(
+        self,
+        definition: JobDefinition,
+        site: Site,
+        directory: HostDir,
+        shared: Shared,
+        coordinator: EtcdCoordinator,
+        decision: Decision,
+        observer: Observer,
+        gate: Gate,
+        ledger: Ledger,
+        crowding: int,
+        checkpointing: CheckpointThread | None = None,
+    ) -> None:
+        config = definition.config
+        self._site = site
+        self._coordinator = coordinator
+        self._directory = directory
+        self._decision = decision
+        self._observer = observer
+        self._checkpointing = checkpointing
+        self._rank_status = shared.rank_status
+        self._slots = shared.slots
+        self._gate = gate
+        self._is_root = site.rank == ROOT
+        self._speaks = decision.layout.primary(0) == site.rank
+        self._is_pausing = False
+        self.account = Account(config, site, decision, ledger, crowding, self._position)
+        sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
+        lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
+        self._failover = Failover(sidecar_id, backups=config.backups, placement=config.placement, lease_s=lease_s)
+        self.timeline = Timeline(site.rank, decision)
+        self._peer_watch = PeerProcessWatch(directory, site.index, self._report_dead)
+        self.listener = RankListener(
+            self._on_tombstone,
+            self._print_once,
+            self._on_checkpoint,
+            self._pause,
+            self._make_way,
+            self._save_now,
+        )
+        self.directory_watch = DirectoryWatch(site, directory, self._end_and_print)
+        self.stall = StallWatch(site.rank, config.stall_timeout_s)
+        self._recovery = Recovery(self._failover, shared.slots, shared.commits, shared.rank_status, self.listener)
+        self.sidecar = Sidecar(
+            coordinator,
+            sidecar_id,
+            on_end=self._on_end,
+            on_failure=observer.failed,
+            rank_status=shared.rank_status,
+            periodic=[
+                KeeperGuard(directory),
+                self.directory_watch,
+                self.stall,
+                StacksOnRequest(directory, site.index, getattr(definition.hooks.watched, "suspended", lambda: None)),
+                Show(self._progress, observer.progress),
+                self.account,
+            ],
+            recovery=self._recovery,
+            on_bug=self._exit_after_bug,
+            patience=Patience(own=not config.etcd, lost_after_s=config.etcd_lost_after_s),
+            time_of_day=time.time,
+        )
+        sources = Sources(
+            config=config,
+            kind="graph" if definition.hooks.watched is None else definition.hooks.watched.kind,
+            site=site,
+            directory=directory,
+            coordinator=coordinator,
+            has_etcd=lambda: self.sidecar.has_etcd,
+            position=self._position,
+            reached=partial(shared.rank_status.reached, site.index),
+            ledger=ledger,
+        )
+        self.watching = Watching(definition, sources, decision, observer)
+
+    def __enter__(self) -> BackgroundThreads:
+        with ExitStack() as undo:  # a thread may fail to start when others run
+            undo.enter_context(stacks_on_demand(self._directory, self._site.index))
+            self.sidecar.start()
+            undo.callback(self.sidecar.close)
+            self._peer_watch.start()
+            undo.callback(self._peer_watch.close)
+            undo.callback(self.watching.close)
+            undo.callback(self.end_checkpoints, finished=False)
+            if self._checkpointing is not None:
+                watching = self.watching
+                self._checkpointing.start(self.sidecar.ask_end, watching.checkpoint_written, watching.checkpoint_failed)
+            atexit.register(self._on_early_exit)
+            undo.callback(atexit.unregister, self._on_early_exit)
+            self._undo = undo.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._undo.close()
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether any rank is known to be dead. MPI_Finalize would wait for it."""
+        return bool(self._failover.tombstones) or self._recovery.has_reported
+
+    @property
+    def has_result(self) -> bool:
+        """Whether this rank has the result of a loop program, which is that of task 0."""
+        return self._rank_with_result == self._site.rank
+
+    @property
+    def _rank_with_result(self) -> Rank:
+        return (self._failover.newest or self._decision).layout.primary(0)
+
+    def check_result(self) -> Ending | None:
+        """Return the ending of the job if the rank with the result has died at the end. Print it once in the job."""
+        if not self._failover.has_died(self._rank_with_result):
+            return None
+        ending = without_result(self._rank_with_result)
+        self._print_once(ending)
+        return ending
+
+    def must_write(self, generation: Generation) -> bool:
+        """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
+        return self._recovery.must_write(generation)
+
+    def adopted(self, decision: Decision) -> None:
+        """Record that this rank has restored its state in a generation."""
+        self._is_root = decision.live[0] == self._site.rank
+        self._speaks = decision.layout.primary(0) == self._site.rank
+        self._gate.is_paused = self._is_pausing and self._is_root
+        if decision.follows_failure:
+            reached = self._rank_status.reached(self._site.index)
+            self.account.resumed(decision, time.time() if reached is None else reached[1])
+        if self._checkpointing is not None:
+            newest = self.listener.decision(decision.generation - 1)
+            history = newest[1] if newest is not None else decision.history
+            upto = {generation: at for generation, at in history.items() if generation <= decision.generation}
+            self._checkpointing.adopted(decision, upto)
+
+    def recovered(self, recovered: Recovered) -> None:
+        """Record what a recovery has cost."""
+        self.account.paused(recovered.restored_s)
+        self.watching.recovered(recovered)
+
+    def save_before_error(self, generation: Generation) -> str | None:
+        """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
+        if self._checkpointing is None or not self.sidecar.has_etcd:
+            return None
+        listener = self.listener
+        return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None)
+
+    def end_checkpoints(self, *, finished: bool) -> None:
+        """Stop writing checkpoints. If the job has finished, record this in the checkpoint store. Idempotent."""
+        checkpointing, self._checkpointing = self._checkpointing, None
+        if checkpointing is not None:
+            checkpointing.close(finished=finished)
+
+    def _progress(self) -> Epoch | None:
+        """Return the current epoch if this rank shows the progress of the job, else None."""
+        if not self._speaks:
+            return None
+        reached = self._rank_status.reached(self._site.index)
+        return self._decision.boundary if reached is None else reached[0]
+
+    def _position(self) -> JobPosition:
+        reached = self._rank_status.reached(self._site.index)
+        if reached is None:
+            return replace(self._observer.position(self._decision.boundary), is_in_loop=False)
+        return self._observer.position(reached[0])
+
+    def _end_and_print(self, ending: Ending) -> None:
+        self.sidecar.ask_end(ending).add_done_callback(partial(report_if_first, self._observer, ending))
+
+    def _on_end(self, ending: Ending) -> None:
+        self.watching.on_end(ending)
+        self.listener.on_end(ending)
+
+    def _save_now(self) -> None:
+        if self._checkpointing is not None:
+            self._checkpointing.save_now()
+
+    def _pause(self) -> None:
+        self._is_pausing = True
+        self._gate.is_paused = self._is_root
+
+    def _make_way(self, ending: Ending) -> None:
+        """Exit for the next attempt. The program does not go on, since its job is not over."""
+        if (boundary := ending.epoch) is not None:
+            tasks = (self._failover.newest or self._decision).layout.primaries_of(self._site.rank)
+            deadline = time.monotonic() + _SNAPSHOT_S
+            while not all(self._slots.find(task, boundary) for task in tasks) and time.monotonic() < deadline:
+                time.sleep(0.001)
+            if self._is_root:  # it has not entered that epoch, which would show that the one before is committed
+                self._rank_status.enter(self._site.index, boundary)
+            if self._site.attempt is not None:
+                self._site.attempt.paused()
+        leave(self._directory, self._site.index)
+        exit_for_relaunch()
+
+    def _on_checkpoint(self, record: Checkpoints) -> None:
+        if self._checkpointing is not None:
+            self._checkpointing.on_event(record)
+
+    def _report_dead(self, index: int, detail: str, died_at: float) -> None:
+        working = self._rank_status.working(index)
+        work = RunningCode(*working) if working else None
+        self.sidecar.report_dead([self._site.local[index]], Evidence.PROCESS, detail, died_at, work)
+
+    def _on_tombstone(self, tombstone: Tombstone) -> None:
+        self.timeline.on_tombstone(tombstone, time.time())
+        for rank in tombstone.ranks:
+            if rank in self._site.local:
+                self._peer_watch.pass_over(self._site.local.index(rank))
+
+    def _print_once(self, ending: Ending) -> None:
+        """Print an ending that no rank has printed: once in the job, or without etcd once per host."""
+        if self.sidecar.has_etcd:
+            with suppress(CoordinatorError):
+                if self._is_chosen_to_print():
+                    self._observer.failed(ending)
+                return
+        with suppress(OSError):
+            flags = os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
+            os.close(os.open(self._directory.path / "printed", flags, 0o600))
+            self._observer.failed(ending)
+
+    def _is_chosen_to_print(self) -> bool:
+        """Decide through etcd which rank prints. Return True if it is this one.
+
+        Several ranks compete, because the first rank that is not known to be dead may just have died.
+
+        Raises
+        ------
+        CoordinatorError
+        """
+        dead = self._failover.tombstones
+        live = (self._failover.newest or self._decision).live
+        candidates = [rank for rank in live if rank not in dead] or live  # all may be declared dead, but one alive
+        if self._site.rank not in candidates[:_PRINTING_RANKS]:
+            return False
+        return self._coordinator.write({PRINTED_BY: str(self._site.rank).encode()}, absent=(PRINTED_BY,))
+
+    def _exit_after_bug(self, error: Exception) -> None:
+        log.error(
+            "this rank leaves because of a bug in taskgraph, the others go on: %s: %s", type(error).__name__, error
+        )
+        exit_now(0)
+
+    def _on_early_exit(self) -> None:
+        """Report this rank as dead if the interpreter exits while the job runs. MPI_Finalize might never return."""
+        self.sidecar.report_dead([self._site.rank], Evidence.SELF, "the interpreter exited while the job was running")
+        threading.Event().wait(_REPORT_S)  # the sidecar ends this process when it reads the tombstone of this rank
+        exit_now(1)

@@ -1,0 +1,148 @@
+"""What the jobs of all three kinds of program have in common: configure and start."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Protocol
+
+from taskgraph.checkpoints.inputs import describe
+from taskgraph.checkpoints.relative_place import with_place_of_command
+from taskgraph.checkpoints.same_name import has_finished, numbered
+from taskgraph.config import Config, Placement, Resuming
+from taskgraph.errors import UsageError
+from taskgraph.garbage import while_importing
+from taskgraph.ids import TaskId
+from taskgraph.protocol.faults import Draw, Fault, parse
+from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.system.launcher import Launched, detect, warn_of_lone_tasks
+from taskgraph.system.mpi_finalize import finalize_postponed
+from taskgraph.tasks.linkage import Linkage
+from taskgraph.tasks.task import Task
+from taskgraph.watch.console.log import name_warnings
+from taskgraph.watch.console.reporter import Reporter
+
+
+class TaskBuilder(Protocol):
+    """An object that creates tasks."""
+
+    def build(self, task_id: TaskId) -> Task:
+        """Return the task with this id. Called on each rank that has a replica of it."""
+
+
+class BaseJob:
+    """Options and a task builder, and the start in this process or as a rank. `taskgraph.Job` has the parameters."""
+
+    def __init__(
+        self,
+        name: str,
+        num_tasks: int,
+        *,
+        epochs: int | None = None,
+        backups: int | None = None,
+        placement: Placement | None = None,
+        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint_every: int | str | timedelta | None = None,
+        resume: Resuming | None = None,
+        inputs: object = None,
+        seed: int | None = None,
+        etcd: str | Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        name_warnings()
+        unknown = sorted(options.keys() - Config.__slots__)
+        if unknown:
+            raise UsageError(f"{unknown[0]}={options[unknown[0]]!r}: Job has no option of that name")
+        for option, value in (("name", name), ("num_tasks", num_tasks)):
+            if value is None:
+                raise UsageError(f"{option}=None: every job needs one")
+        if not isinstance(etcd, str | Sequence | None):
+            raise UsageError(f"etcd={etcd!r} is neither 'host:port,...' nor a sequence of endpoints")
+        faults = options.get("faults")
+        if isinstance(faults, Fault | Draw):
+            options["faults"] = str(faults)
+        elif faults is not None and not isinstance(faults, str):
+            options["faults"] = "; ".join(map(str, faults))
+        self.config = Config.from_env(
+            os.environ,
+            name=name,
+            num_tasks=num_tasks,
+            epochs=epochs,
+            backups=backups,
+            placement=placement,
+            checkpoint=checkpoint,
+            checkpoint_every=checkpoint_every,
+            resume=resume,
+            inputs=describe(inputs) or None,
+            seed=seed,
+            etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
+            **options,
+        )
+        if checkpoint is None:
+            self.config = with_place_of_command(self.config)
+        if self.config.uses_steps:
+            raise UsageError("placement='steps' is not one of buddy, dedicated")
+        parse(self.config.faults)  # raises UsageError now instead of later on every rank
+        self._build: Callable[[TaskId], object] | None = None
+        self._linkages: dict[str, Linkage] = {}
+
+    def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
+        """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
+        build = getattr(builder, "build", builder)
+        if not callable(build):
+            raise UsageError(f"builder={builder!r} is neither callable nor has a build method")
+        self._build = build
+
+    def start(self) -> int:
+        """Run the job until it ends. Call it on every rank. Each call is a new run.
+
+        While the job runs, only the framework may call MPI. Your own MPI calls must come before or after `start`.
+
+        Returns
+        -------
+        int
+            The exit status, the same on every rank: 0 if the job finished, the argument of ``shutdown`` if a task
+            called it, nonzero after an error. The error has then been printed once.
+
+        Raises
+        ------
+        UsageError
+            The job has no task builder, or the ranks have started different jobs.
+        Exception
+            In a job with a single process, any exception of user code, unchanged.
+        """
+        program = self.program()
+        if program.config.max_lost_s is not None and not program.returns_result:
+            raise UsageError(
+                f"max_lost_s={program.config.max_lost_s} is for loops: a failure costs a graph program at most "
+                "protect_every epochs"
+            )
+        program = replace(program, config=numbered(program.config))
+        launched = detect(os.environ)
+        reporter = self._reporter(launched)
+        with finalize_postponed():
+            if launched is None:
+                from taskgraph.rank.alone import run_alone
+
+                warn_of_lone_tasks(os.environ)
+                status = run_alone(program, reporter)
+            else:
+                with while_importing():
+                    from taskgraph.rank.rank import run_rank
+
+                status = run_rank(program, reporter)
+        if not status:
+            has_finished(self.config)
+        return status
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return Reporter(self.config, launched)
+
+    def program(self) -> JobDefinition:
+        """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
+        if self._build is None:
+            raise UsageError(f"job {self.config.name!r} has no task builder: call set_task_builder before start")
+        return JobDefinition(self.config, self._build, dict(self._linkages))

@@ -1,0 +1,246 @@
+"""Connects the main thread of a rank with its sidecar: decisions and endings one way, errors and progress the other."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from dataclasses import replace
+from functools import partial
+
+from taskgraph.checkpoints.gate import Gate
+from taskgraph.engine.sidecar.sidecar import Sidecar
+from taskgraph.errors import CoordinatorError, EpochAborted
+from taskgraph.ids import Epoch, Generation, Rank, TaskId
+from taskgraph.protocol import etcd_keys
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.history import History
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.tombstone import Evidence
+from taskgraph.rank.error_ending import ending_of_error
+from taskgraph.rank.exit import exit_forked_child, exit_now
+from taskgraph.rank.observer import Observer
+from taskgraph.rank.rank_listener import RankListener
+from taskgraph.record.activity import counts_as
+from taskgraph.watch.timeline import Recovered, Timeline
+
+log = logging.getLogger(__name__)
+
+END_KNOWN_S = 5.0
+"""How long to wait until etcd accepts the end of the job, or until the reason of an end is known, in seconds."""
+SERVE_EVERY_S = 0.002
+"""How often a rank receives messages while it waits for a decision, in seconds. The others may need its processor."""
+
+
+class RankControl:
+    """The `Control` of a rank under MPI.
+
+    Parameters
+    ----------
+    abort
+        Ends the job through MPI, if the end can never be written to etcd.
+    reached
+        Returns the epoch that this rank entered last, and when.
+    adopted
+        Called once this rank has restored its state in a generation.
+    launcher_gone
+        Returns True if the launcher of this rank has ended.
+    gate
+        Stops this rank at a boundary if it is the root of a job that is to stop early.
+    must_write
+        Returns True if no rank may exit before etcd has the end of the job in this generation.
+    save
+        Writes a checkpoint before an error ends the job in this generation. Returns what to tell the user of it.
+    loss_of_files
+        Returns the ending of the job if the directory of this host is gone. An error then only follows from that.
+    close_account
+        Returns the ledger of the run, given its last position.
+    on_recovered, on_finishing
+        Called on each rank after a recovery, and when its last epoch is finished.
+    """
+
+    def __init__(
+        self,
+        rank: Rank,
+        *,
+        sidecar: Sidecar,
+        listener: RankListener,
+        timeline: Timeline,
+        observer: Observer,
+        abort: Callable[[int], None],
+        reached: Callable[[], tuple[Epoch, float] | None],
+        adopted: Callable[[Decision], None],
+        launcher_gone: Callable[[], bool],
+        gate: Gate,
+        must_write: Callable[[Generation], bool],
+        save: Callable[[Generation], str | None] = lambda generation: None,
+        close_account: Callable[[JobPosition], Ledger] = lambda position: Ledger(),
+        loss_of_files: Callable[[], Ending | None] = lambda: None,
+        on_recovered: Callable[[Recovered], None] = lambda recovered: None,
+        on_finishing: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._rank = rank
+        self._process = os.getpid()
+        self._sidecar = sidecar
+        self._listener = listener
+        self._timeline = timeline
+        self._observer = observer
+        self._abort = abort
+        self._reached = reached
+        self._adopted = adopted
+        self._launcher_gone = launcher_gone
+        self._gate = gate
+        self._must_write = must_write
+        self._save = save
+        self._loss_of_files = loss_of_files
+        self._close_account = close_account
+        self._on_recovered, self._on_finishing = on_recovered, on_finishing
+        self._interrupted_at: JobPosition | None = None
+        self._decision: Decision | None = None
+        self._paused: Generation | None = None
+
+    @property
+    def _speaks(self) -> bool:
+        """Whether this rank tells the user of the job. It runs task 0: the root may be a spare, which knows no step."""
+        return self._decision is not None and self._decision.layout.primary(0) == self._rank
+
+    @counts_as("recovering")
+    def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
+        """Wait for the decision of a generation above `after`. Call `serve` repeatedly meanwhile."""
+        self._interrupted_at = self._interrupted_at or self._observer.position(max(self._epochs - 1, 0))
+        while True:
+            decided = self._listener.ending_or_decision(after, 0.0 if serve() else SERVE_EVERY_S)
+            if isinstance(decided, Ending):
+                raise self._ended(decided)
+            if decided is not None:
+                return decided
+
+    def resumed(self, decision: Decision) -> None:
+        """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
+        self._decision = decision
+        self._adopted(decision)
+        if decision.follows_failure:
+            recovered = self._timeline.resumed(decision, self._listener.decided_at, time.time())
+            was, now = self._interrupted_at, self._observer.position(decision.boundary)
+            repeated = 0 if was is None else was.earlier + was.done - now.earlier - now.done
+            recovered, self._interrupted_at = replace(recovered, repeated=max(repeated, 0)), None
+            if self._speaks:
+                self._observer.recovered(recovered)
+            self._on_recovered(recovered)
+
+    def fail(self, error: BaseException, task: TaskId | None, epoch: Epoch | None, generation: Generation) -> None:
+        """End the job because of an error in the application. Print it if no other failure was first."""
+        if os.getpid() != self._process:
+            exit_forked_child(error)
+        ending = self._loss_of_files() or ending_of_error(error, self._rank, task, epoch)
+        if ending.task is not None and self._decision is not None:  # the check of a graph may name a task elsewhere
+            ending = replace(ending, rank=self._decision.layout.primary(ending.task))
+        # If the terminal is closed together with the launcher, every `print` raises an error until the keeper kills
+        # this rank.
+        if self._launcher_gone():
+            log.info("the launcher is gone, so this error does not count: %s", ending.describe())
+            return
+        if not ending.lost:
+            ending = replace(ending, saved=self._save(generation) or "")
+        accepted = self._sidecar.ask_end(ending, etcd_keys.must_be_current(self._rank, generation))
+        try:
+            if accepted.result(END_KNOWN_S):
+                self._observer.failed(ending)
+        except TimeoutError:  # perhaps only this rank has lost etcd, and the others go on without it
+            log.warning("etcd does not answer; the job ends as soon as it does: %s", ending.describe())
+            accepted.add_done_callback(partial(report_if_first, self._observer, ending))
+            return
+        except CoordinatorError as unwritten:
+            log.error("%s; ending the job through MPI", unwritten)
+            self._observer.failed(ending)
+            self._abort(ending.status)
+            raise JobEnded(ending) from error
+        first = self._listener.ending()
+        if first is not None:
+            raise self._ended(first) from error
+
+    def _ended(self, ending: Ending) -> JobEnded:
+        return JobEnded(ending, everywhere=self._sidecar.has_etcd)
+
+    def conclude(self, generation: Generation, status: int) -> None:
+        """Write the status of a finished job."""
+        if not self._sidecar.has_etcd and (not self._must_write(generation) or self._sidecar.wiped):
+            log.warning("etcd does not answer, and has no record that the job has ended; no result is lost")
+            return
+        answer = self._sidecar.ask_end(Ending(status=status), etcd_keys.excluded_by_decision(generation))
+        wait([answer], END_KNOWN_S)
+        if not answer.done() and not self._must_write(generation):  # no rank depends on this record
+            log.warning("etcd did not record the end of the job within %.1f s; no result is lost", END_KNOWN_S)
+        elif not answer.done() or not won(answer):
+            raise EpochAborted
+
+    def begins(self, epoch: Epoch) -> bool:
+        """Return True if the epoch may begin.
+
+        Raises EpochAborted if the job has ended or a new generation has begun.
+        """
+        if self._gate.may_begin(epoch):
+            if self._timeline.is_behind:
+                self._timeline.epoch(epoch, time.time())
+            return True
+        assert self._decision is not None
+        if self._listener.ending() is not None or self._listener.decision(self._decision.generation) is not None:
+            raise EpochAborted
+        if self._gate.is_paused and not self._gate.is_shut and self._paused != self._decision.generation:
+            generation = self._paused = self._decision.generation
+            pause = Ending(status=1, message="paused", lost=True, is_asked_for=True, rank=self._rank, epoch=epoch)
+            self._sidecar.ask_end(pause, etcd_keys.excluded_by_decision(generation))
+        return False
+
+    def needs_boundary(self) -> bool:
+        """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        return self._gate.is_shut or self._gate.is_awaited or self._gate.is_paused
+
+    @property
+    def _epochs(self) -> Epoch:
+        """The number of epochs that the job has finished, once this rank has finished the last."""
+        reached = self._reached()
+        return 0 if reached is None else reached[0] + 1
+
+    @property
+    def last_position(self) -> JobPosition:
+        """How far the job has come, once this rank has finished the last epoch."""
+        return self._observer.position(self._epochs)
+
+    def finishing(self) -> None:
+        """Show the final progress and release the terminal, so that the tasks can use it."""
+        if self._speaks:
+            self._observer.progress(self._epochs)
+        self._observer.close()
+        self._on_finishing()
+
+    def fenced(self, by: Rank) -> None:
+        """Exit at once. If etcd is away, this message is how a rank learns that it was declared dead."""
+        log.warning("this rank leaves: rank %d reports that its generation is over", by)
+        exit_now(0)
+
+    def left(self) -> None:
+        """Show, on one rank, a summary of the failures that the job has survived."""
+        if self._speaks:
+            position = self.last_position
+            if (ledger := self._close_account(position)).failures:
+                self._observer.survived(ledger, position)
+
+    def lost(self, rank: Rank) -> None:
+        """Report a rank as dead, because MPI says so."""
+        self._sidecar.report_dead([rank], Evidence.PEER)
+
+
+def report_if_first(observer: Observer, ending: Ending, done: Future[bool]) -> None:
+    """Show an ending if the request for it was the first."""
+    if won(done):
+        observer.failed(ending)
+
+
+def won(done: Future[bool]) -> bool:
+    """Return True if a request to end the job was the first."""
+    return not done.cancelled() and done.exception() is None and done.result()

@@ -1,0 +1,275 @@
+"""How a process of the job exits. MPI_Finalize waits for all ranks, so it waits forever for a dead one."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import io
+import logging
+import os
+import signal
+import sys
+import time
+import traceback
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from taskgraph._native import exit_guard
+from taskgraph._native.interpreter import exit_argument, forget_exit, note_exits
+from taskgraph.config import from_environment
+from taskgraph.engine.host.roster import read_roster
+from taskgraph.engine.worker.control import NAP_S
+from taskgraph.errors import UsageError
+from taskgraph.notices import say
+from taskgraph.protocol.ending import status_for_launcher
+from taskgraph.rank.refusal import is_first_to_print, print_refusals_once
+from taskgraph.system.host_directory import HostDir
+from taskgraph.system.launcher import detect, launchers, rank_in, survives
+from taskgraph.system.mpi_files import own_segments, remove_own_segments
+from taskgraph.system.mpi_finalize import finalize_if_asked, never_finalize
+from taskgraph.system.processes import Process, open_pidfd
+from taskgraph.system.supervised import SupervisedAttempt
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+FINALIZE_S = 5
+"""How long MPI_Finalize may take after another rank of the host, or the launcher, has ended, in seconds."""
+
+READ_S = 0.02
+"""How long a process that exits without MPI waits after its last output, in seconds. Open MPI's launcher lost the last
+line of processes that exited at once in 7 of 37 runs, and in none of 56 runs in which they waited 2 ms."""
+
+_ALL_KNOW_S = 0.2
+"""How long the news of a relaunch may take to all ranks, in seconds. Without ULFM, MPI aborts those that it finds
+without a peer."""
+
+_ALL_FAIL_S = 1.0
+"""How long a rank that has failed before any job lets the others run, in seconds. One of them may print the reason."""
+
+BARRIER_S = 60.0
+"""How long the ranks wait for each other at the end of the job, in seconds: one may still write a last file."""
+
+
+def exit_now(status: int) -> NoReturn:
+    """Flush the output and end this process at once."""
+    flush_files()
+    os._exit(status)
+
+
+def exit_for_relaunch() -> NoReturn:
+    """End this process because the next attempt takes over. Nothing of the program runs any more; from any thread."""
+    flush_files()
+    remove_own_segments(os.environ)
+    time.sleep(READ_S if survives(os.environ) else _ALL_KNOW_S)
+    _exit_at_once(0)
+
+
+def end_all_ranks(communicator: Intracomm, status: int) -> None:
+    """End all ranks of the job, which may wait for this one. ``mpirun`` returns the status."""
+    if communicator.size == 1:  # Open MPI's launcher returns 0 if its only rank calls MPI_Abort
+        remove_own_segments(os.environ)
+        exit_now(status)
+    communicator.Abort(status)
+
+
+def exit_forked_child(error: BaseException) -> NoReturn:
+    """End a process that user code has forked, with the output and status that Python would give it.
+
+    It has no threads of taskgraph and is no rank. Its exception does not end the job.
+    """
+    if isinstance(error, SystemExit):
+        if error.code is not None and not isinstance(error.code, int):
+            print(error.code, file=sys.stderr)
+            exit_now(1)
+        exit_now(error.code or 0)
+    traceback.print_exception(error)
+    exit_now(1)
+
+
+def flush_files() -> None:
+    """Write out what files still have in their buffers, as Python does when it ends."""
+    files = [one for one in gc.get_objects() if type(one) in (io.TextIOWrapper, io.BufferedWriter) and not one.closed]
+    for stream in (sys.stdout, sys.stderr, *files):
+        if stream is not None:
+            with suppress(OSError, ValueError):
+                stream.flush()
+
+
+class _Exit:
+    """How this process exits when its program ends.
+
+    Python does not tell exit handlers the status that the process is about to exit with. So in the processes of a
+    launcher, the argument of `SystemExit` is noted.
+
+    Attributes
+    ----------
+    status
+        The status of the last job.
+    attempt
+        The attempt whose supervisor wants to know how the program ends.
+    without_mpi
+        Whether the process must exit without MPI_Finalize.
+    has_job
+        Whether it has begun a job together with the other ranks.
+    """
+
+    def __init__(self) -> None:
+        self.status = 0
+        self.attempt: SupervisedAttempt | None = None
+        self.without_mpi = self.has_job = False
+        self._pid = os.getpid()
+        if detect(os.environ) is not None:
+            note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
+            os._exit = _exit_told
+            print_refusals_once()
+            self._note_driver(None)
+            if from_environment("supervised", os.environ):  # MPICH's launcher passes on what the supervisor has blocked
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
+
+    def tell(self, status: int) -> None:
+        """Tell the supervisor, if there is one, with which status the program ends."""
+        if self.attempt is not None and os.getpid() == self._pid:  # else the program has forked it: it is no rank
+            self.attempt.program_ends(status)
+        elif not self.has_job and os.getpid() == self._pid:
+            self._note_driver(status)
+
+    def _note_driver(self, status: int | None) -> None:
+        """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success."""
+        with suppress(UsageError):  # the job says what is wrong with the option
+            attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
+            if attempt is not None and rank is not None and survives(os.environ):
+                attempt.note_driver(rank, status)
+
+    def _fail_early(self, status: int) -> None:
+        """Let a rank that has failed before any job end the others. In MPI_Finalize it would wait for them for ever."""
+        launched, mpi = detect(os.environ), sys.modules.get("mpi4py.MPI")
+        if launched is None or launched.size == 1 or mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
+            return
+        flush_files()
+        time.sleep(_ALL_FAIL_S)
+        if (error := getattr(sys, "last_value", None)) is not None and is_first_to_print(error):
+            cause = (
+                "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
+            )
+            say(f"rank {rank_in(os.environ)} has failed before the job began: {cause}")
+        self.without_mpi = True
+
+    def leave(self) -> None:
+        """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
+        status = self.status or status_of_program()
+        if status and not self.has_job and os.getpid() == self._pid:
+            self._fail_early(status)
+        self.tell(status)
+        if self.without_mpi and os.getpid() == self._pid:
+            remove_own_segments(os.environ)
+        if self.without_mpi:
+            flush_files()
+            time.sleep(READ_S)
+            is_supervised = bool(from_environment("supervised", os.environ))
+            if self.status:  # the supervisor has been told
+                _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
+            exit_now(status)
+        finalize_if_asked()
+
+
+def note_job() -> None:
+    """Note that all ranks have begun a job."""
+    _exit.has_job = True
+
+
+def note_exit_status() -> None:
+    """Note from now on with which status the program exits, for `status_of_program`."""
+    note_exits()
+    sys.exit = _exit_noted
+
+
+def status_of_program() -> int:
+    """Return the status with which the program has ended. Only exit handlers call this."""
+    if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program
+        return 1
+    argument = exit_argument()
+    if argument is None:
+        return 0
+    return argument & 0xFF if isinstance(argument, int) else 1
+
+
+def _exit_noted(status: Any = None, /) -> NoReturn:
+    """Exit as `sys.exit` does, which may make no `SystemExit` before Python ends."""
+    raise SystemExit(status)
+
+
+_exit_at_once = os._exit
+
+
+def _exit_told(status: int) -> NoReturn:
+    """Exit as `os._exit` does, which calls no exit handlers. Without this, the process would seem to be killed."""
+    _exit.tell(status & 0xFF)
+    _exit_at_once(status)
+
+
+_exit = _Exit()
+atexit.register(_exit.leave)  # `taskgraph` imports this file, so the exit handlers of the program run before
+
+
+def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:
+    """Tell the supervisor that the program continues after the job, and how it ends.
+
+    The parameters are those of `SupervisedAttempt.program_continues`.
+    """
+    attempt.program_continues(survived=survived, has_result=has_result)
+    forget_exit()  # the program has caught it
+    _exit.attempt = attempt
+
+
+def exit_without_mpi(status: int) -> int:
+    """Make this process exit without MPI when its program ends. Return the status of the job.
+
+    This also removes the files of MPI in shared memory, including those of dead ranks, as MPI would have done.
+    """
+    forget_exit()
+    never_finalize()
+    _exit.status, _exit.without_mpi = status, True
+    return status
+
+
+def final_barrier(communicator: Intracomm) -> bool:
+    """Wait at the end of the job until the ranks of all hosts have arrived. Return False if a rank has died instead.
+
+    This is only for launchers under which one death does not end the other ranks. Here MPI reports a death, while
+    MPI_Finalize would wait forever.
+    """
+    from mpi4py import MPI
+
+    until = time.monotonic() + BARRIER_S
+    try:
+        met = communicator.Ibarrier()
+        while not met.Test():
+            if time.monotonic() > until:
+                return False
+            time.sleep(NAP_S)
+    except MPI.Exception as error:
+        log.info("a dead rank does not arrive at the end of the job: %s", error)
+        return False
+    return True
+
+
+def exit_through_mpi(status: int, directory: HostDir) -> int:
+    """Make this process exit through MPI_Finalize when its program ends. Return the status.
+
+    Another rank may exit without MPI_Finalize: it may know of a death that this rank does not know of, or die only now.
+    So a guard limits the time that MPI_Finalize may take.
+    """
+    me = Process.current()
+    others = {entry.process for entry in read_roster(directory)} - {me} | set(launchers(me))
+    descriptors = [open_pidfd(process) for process in others]
+    exit_guard.limit(
+        [descriptor for descriptor in descriptors if descriptor is not None and descriptor >= 0],
+        None in descriptors,
+        FINALIZE_S,
+        status,
+        [os.fsencode(path) for path in own_segments(os.environ)],
+    )
+    return status

@@ -1,0 +1,57 @@
+"""The interface to the code that shows a person how the job runs. Higher layers implement it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from taskgraph.ids import Epoch
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.record.model import Event, Record
+from taskgraph.watch.timeline import Recovered
+
+
+class Observer(Protocol):
+    """Receives the progress of the job from the rank of task 0, and its failure from one rank.
+
+    No method may raise an exception: the threads that keep the job alive call them.
+    """
+
+    def position(self, epochs: Epoch) -> JobPosition:
+        """Return how far the job is, if so many epochs are finished. Called on each rank, by any thread."""
+
+    def progress(self, epochs: Epoch) -> None:
+        """Show that so many epochs are finished. Called now and then, by any thread."""
+
+    def resumes(self, checkpoint: Name, where: str) -> None:
+        """Show that the job resumes from a checkpoint of an earlier run."""
+
+    def relaunched(self, number: int, decision: Decision) -> None:
+        """Show that the job was launched again, for the `number`th time, and where it resumes."""
+
+    def recovered(self, recovered: Recovered) -> None:
+        """Show that ranks were lost and that the job goes on."""
+
+    def event_of(self, recovered: Recovered) -> Event:
+        """Return a recovery as the record has it."""
+
+    def noticed(self, event: Event, record: Record) -> None:
+        """Show a long boundary, or what a relaunch has cost."""
+
+    def sums_up(self, record: Record) -> bool:
+        """Return True if the last record of a job will be shown or kept."""
+
+    def closed(self, record: Record, kept_at: str | None) -> None:
+        """Show where the time of the job went, and where its record is kept."""
+
+    def survived(self, ledger: Ledger, position: JobPosition) -> None:
+        """Show, at the end of a job that has had failures, a summary of them."""
+
+    def failed(self, ending: Ending) -> None:
+        """Show that the job has failed. Called once in the job."""
+
+    def close(self) -> None:
+        """Release the terminal: the job is over on this rank."""

@@ -1,0 +1,358 @@
+"""Runs one rank of a job under MPI: its start, its sidecar and worker, and its exit."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from taskgraph import trace
+from taskgraph._native.channel import EpochRunner
+from taskgraph._native.exit_guard import exit_on_demand
+from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
+from taskgraph.checkpoints.gate import Gate
+from taskgraph.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
+from taskgraph.checkpoints.rounds import CheckpointRounds
+from taskgraph.checkpoints.task_files import TaskFiles
+from taskgraph.checkpoints.writer import CheckpointThread
+from taskgraph.config import Config
+from taskgraph.engine.host.roster import leave
+from taskgraph.engine.host.start_cleanup import starting
+from taskgraph.engine.host_snapshots import HostSnapshots
+from taskgraph.engine.site import ROOT, Site, StartFailed, conclude, is_cut_off, lost_ranks, meet, together
+from taskgraph.engine.worker.worker import Worker
+from taskgraph.etcd.access import EtcdAccess
+from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.ids import Host
+from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
+from taskgraph.rank.account import open_ledger
+from taskgraph.rank.background import BackgroundThreads, Shared
+from taskgraph.rank.control import RankControl
+from taskgraph.rank.error_ending import ending_of_error
+from taskgraph.rank.exit import (
+    end_all_ranks,
+    exit_through_mpi,
+    exit_without_mpi,
+    final_barrier,
+    note_job,
+    tell_at_exit,
+)
+from taskgraph.rank.observer import Observer
+from taskgraph.rank.probes.install import probe
+from taskgraph.rank.start.etcd import find_etcd
+from taskgraph.rank.start.handover import hand_over
+from taskgraph.rank.start.late import naming_late_ranks
+from taskgraph.rank.start.prepare import begin, lay_out, prepare_host
+from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
+from taskgraph.snapshots.hooks import JoinedRanks
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.system.host_directory import HostDir
+from taskgraph.system.launcher import launchers, survives, warn_of_mortality
+from taskgraph.system.mpi import open_communicator, open_transport
+from taskgraph.system.mpi_files import remove_own_segments
+from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.system.processes import Process, alive
+from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.system.transport import Handlers, Transport
+from taskgraph.tasks.codec import Codec
+from taskgraph.watch.record_place import RecordPlace
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+_TELL_S = 10.0
+"""How long ranks wait at most until one has printed that a rank was lost at the start, in seconds."""
+
+_jobs = itertools.count()
+"""The number of the next job that this process starts."""
+
+
+def run_rank(definition: JobDefinition, observer: Observer) -> int:
+    """Run this process's rank, and return the status of the job.
+
+    An exception in user code ends the job on every rank. The rank whose ending was the first reports it to the
+    observer.
+    """
+    job = next(_jobs)
+    exit_on_demand()
+    supervised = definition.config.supervised
+    attempt = None if supervised is None else replace(SupervisedAttempt.decode(supervised), job=job)
+    if attempt is not None:
+        attempt.reached()
+    if (refusal := _refusal_of_transport()) is not None:  # before the first call of MPI, which may crash
+        if attempt is not None:
+            attempt.ended(refusal)
+        if os.environ.get("OMPI_COMM_WORLD_RANK") == "0":
+            observer.failed(refusal)
+        else:
+            _wait_for_launcher()
+        return exit_without_mpi(refusal.status)
+    with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
+        until_keeper.enter_context(starting(os.environ))
+        with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
+            communicator = open_communicator(is_first=job == 0)
+        note_job()
+        waiting.append(communicator)
+        try:
+            site = meet(communicator, definition.config, attempt, job)
+            if site.rank == ROOT:
+                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs)
+                _warn_of_slow_network(site)
+            if (compare := definition.hooks.compare) is not None:
+                together(communicator, partial(compare, communicator))
+            directory, inherited = prepare_host(communicator, definition.config, site)
+            until_keeper.close()  # from now on the keeper cleans up
+            try:
+                return _run(definition, observer, communicator, site, directory, inherited)
+            except StartFailed:
+                directory.mark_over()
+                raise
+            finally:
+                leave(directory, site.index)
+        except StartFailed as error:
+            ending = Ending(status=1, message=f"the job could not start: {error}", rank=error.rank)
+            # A rank that has outlived a failed launch starts alone, and the next launch has the same number.
+            if attempt is not None and not (attempt.number and is_cut_off()):
+                attempt.ended(ending)
+            if communicator.rank == error.rank:
+                observer.failed(ending)
+            if communicator.size == 1:  # perhaps one of many: the launcher of another MPI may kill all at once
+                remove_own_segments(os.environ)
+            return 1
+        except Exception as error:
+            lost = lost_ranks(error, communicator)
+            if not lost:
+                raise
+            until_keeper.close()
+            remove_own_segments(os.environ)  # now: the launcher may kill all ranks as soon as one exits
+            if communicator.rank == min(set(range(communicator.size)) - set(lost)):
+                why = f"MPI reports the loss of rank {', '.join(map(str, lost))}"
+                observer.failed(Ending(status=1, message=f"the job could not start: {why}"))
+            else:
+                _wait_for_launcher()
+            return exit_without_mpi(1)
+        finally:
+            observer.close()
+
+
+def _refusal_of_transport() -> Ending | None:
+    """Return the ending of a job that has ULFM together with a transport that cannot have it, or None."""
+    setting = forced_transport((), os.environ) if survives(os.environ) else None
+    why = f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which launches the job again"
+    return None if setting is None else Ending(status=1, message=why)
+
+
+def _warn_of_slow_network(site: Site) -> None:
+    """Warn if ULFM costs a fast network. Under ``taskgraph run`` the user has asked for that."""
+    is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
+    if is_unasked and (device := lost_to_ulfm(fast_devices(), None)) is not None:
+        log.warning(
+            "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and "
+            "survives a death by a new launch",
+            device,
+        )
+
+
+def _wait_for_launcher() -> None:
+    """Wait until the launcher ends. It ends when the first rank exits, which must be the one that prints the reason."""
+    launched_by = launchers(Process.current())
+    until = time.monotonic() + _TELL_S
+    while all(map(alive, launched_by)) and time.monotonic() < until:
+        time.sleep(0.02)
+
+
+@contextmanager
+def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -> Iterator[list[Intracomm]]:
+    """End the other ranks if this one exits because of an interrupt or a bug in taskgraph: they would wait for it.
+
+    The loss of another rank during the start is not handled here: it does not end a job that is launched again.
+    """
+    waiting: list[Intracomm] = []
+    try:
+        yield waiting
+    except BaseException as error:
+        if not waiting:
+            raise
+        ending = ending_of_error(error, waiting[0].rank, None, None)
+        if attempt is not None:
+            attempt.ended(ending)
+        observer.failed(ending)
+        end_all_ranks(waiting[0], ending.status)
+        raise
+
+
+def _run(
+    definition: JobDefinition,
+    observer: Observer,
+    communicator: Intracomm,
+    site: Site,
+    directory: HostDir,
+    inherited: Mapping[Host, InheritedSnapshots],
+) -> int:
+    config = definition.config
+    if config.faults or config.proof is not None:
+        together(communicator, lambda: probe(config, site, directory))
+    if config.record is not None:  # a mistake in it shall not show only at the end
+        together(communicator, partial(RecordPlace.at, config.record, config.name))
+    access = find_etcd(communicator, config, site, directory)
+    coordinator = together(communicator, lambda: _join(config, site, access))
+    heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
+    with nullcontext() if heartbeat is None else closing(heartbeat):
+        resume_point = find_resume_point(communicator, config, site, lay_out(config, site), inherited, heartbeat)
+        if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
+            own = resume_point.decision.layout.primaries_of(site.rank)
+            compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
+            together(communicator, partial(compare, partial(conclude, communicator)))
+            if site.rank == ROOT:
+                observer.resumes(name, resume_point.where(config.checkpoint))
+        decision, handed_over = hand_over(communicator, resume_point.decision, directory)
+        definition = replace(definition, handed_over=handed_over)
+        ledger, crowding = open_ledger(communicator, site, decision)
+        if definition.hooks.joined is not None:
+            definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
+        decision = begin(communicator, config, site, directory, coordinator, decision, resume_point.newest)
+        if site.attempt is not None and site.attempt.number and site.rank == ROOT:
+            observer.relaunched(site.attempt.number, decision)
+        shared = Shared.open(directory)
+        gate = Gate(config.protect_every)
+        files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
+        if checkpointing is not None and definition.hooks.with_checkpoints is not None:
+            definition.hooks.with_checkpoints(checkpointing)
+        with BackgroundThreads(
+            definition, site, directory, shared, coordinator, decision, observer, gate, ledger, crowding, checkpointing
+        ) as background:
+            worker, control = _worker(
+                definition, observer, communicator, site, decision, background, shared, files, gate
+            )
+            background.watching.start(worker)
+            return _work(worker, control, background, site, directory, communicator, definition)
+
+
+def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
+    if site.rank == ROOT:
+        with closing(EtcdCoordinator(access, config.name)) as patient:
+            patient.claim(site.attempt_id)
+    return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
+
+
+def _checkpointing(
+    definition: JobDefinition,
+    site: Site,
+    resume_point: ResumePoint,
+    shared: Shared,
+    coordinator: EtcdCoordinator,
+    gate: Gate,
+    heartbeat: HeartbeatWriter | None,
+) -> tuple[TaskFiles | None, CheckpointThread | None]:
+    if heartbeat is None:
+        return None, None
+    config, store = definition.config, heartbeat.store
+    shared.slots.room += 1
+    files = TaskFiles(store, shared.slots, config.num_tasks)
+    progress = partial(shared.rank_status.progress, site.index)
+    catalog = CheckpointCatalog(store, config, site.attempt_id, resume_point)
+    checkpoints = CheckpointRounds(
+        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.hooks.locate
+    )
+    slots, commits = shared.slots, shared.commits
+    return files, CheckpointThread(
+        config, site.attempt_id, site.rank, slots, commits, coordinator, files, checkpoints, heartbeat
+    )
+
+
+def _worker(
+    definition: JobDefinition,
+    observer: Observer,
+    communicator: Intracomm,
+    site: Site,
+    decision: Decision,
+    background: BackgroundThreads,
+    shared: Shared,
+    files: TaskFiles | None,
+    gate: Gate,
+) -> tuple[Worker, RankControl]:
+    status_line = shared.rank_status.buffer(site.index).cast("q")
+
+    def connect(runner: EpochRunner, codec: Codec, handlers: Handlers) -> Transport:
+        background.stall.watch(runner)
+        runner.mark_in(shared.rank_status.progress_fields(site.index))
+        return open_transport(
+            communicator, status_line, definition.config.waiting, site.ranks_here, runner, codec, handlers
+        )
+
+    launched_by = launchers(Process.current())
+    control = RankControl(
+        site.rank,
+        sidecar=background.sidecar,
+        listener=background.listener,
+        timeline=background.timeline,
+        observer=observer,
+        abort=partial(end_all_ranks, communicator),
+        reached=partial(shared.rank_status.reached, site.index),
+        adopted=background.adopted,
+        launcher_gone=lambda: not all(map(alive, launched_by)),
+        gate=gate,
+        must_write=background.must_write,
+        save=background.save_before_error,
+        close_account=background.account.close,
+        loss_of_files=background.directory_watch.ending,
+        on_recovered=background.recovered,
+        on_finishing=background.watching.finishing,
+    )
+    snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
+    return Worker(definition, site.rank, site.host, decision, connect, snapshots, control), control
+
+
+def _work(
+    worker: Worker,
+    control: RankControl,
+    background: BackgroundThreads,
+    site: Site,
+    directory: HostDir,
+    communicator: Intracomm,
+    definition: JobDefinition,
+) -> int:
+    """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
+    has_program_ended = definition.config.needs.calls_engine
+    returns_result = definition.returns_result and not has_program_ended
+    try:
+        ending = Ending(status=worker.run())
+    except JobEnded as ended:
+        ending = ended.ending
+    if returns_result and not ending.status:
+        ending = background.check_result() or ending
+    if not ending.message:
+        control.left()
+        background.end_checkpoints(finished=True)
+    background.watching.close(ending, None if ending.message else control.last_position)
+    trace.reached("end", ending)
+    survived = bool(failures_before(worker.generation)) or background.has_lost
+    if not ending.lost:
+        has_result = not has_program_ended and (not returns_result or background.has_result)
+        _record_end(ending, site, directory, survived=survived, has_result=has_result)
+    if ending.message or survived:
+        return exit_without_mpi(ending.status)
+    worker.close()
+    if survives(os.environ) and not final_barrier(communicator):
+        return exit_without_mpi(ending.status)
+    return exit_through_mpi(ending.status, directory)
+
+
+def _record_end(ending: Ending, site: Site, directory: HostDir, *, survived: bool, has_result: bool) -> None:
+    """Tell the supervisor and the keeper, if there is a supervisor, that the job must not be launched again."""
+    if site.attempt is not None:
+        tell_at_exit(site.attempt, survived=survived, has_result=has_result)
+        site.attempt.ended(ending)
+        directory.mark_over()

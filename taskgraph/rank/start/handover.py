@@ -1,0 +1,50 @@
+"""After a relaunch, send the snapshots of tasks to the hosts on which they run now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from taskgraph.errors import TaskgraphError
+from taskgraph.ids import TaskId
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.history import in_current_history
+from taskgraph.protocol.resume_after_relaunch import handovers
+from taskgraph.snapshots.notes import committed_called_of
+from taskgraph.snapshots.replicas import HandedOver
+from taskgraph.snapshots.slots import Refusal, SlotDir
+from taskgraph.system.host_directory import HostDir
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+
+def hand_over(
+    communicator: Intracomm, decision: Decision, directory: HostDir
+) -> tuple[Decision, dict[TaskId, HandedOver]]:
+    """Return the first decision of an attempt, and the snapshots that this rank has received. All ranks call this."""
+    from mpi4py.util import pkl5  # a snapshot may have more than 2 GB
+
+    decision, senders = handovers(decision)
+    if not senders:
+        return decision, {}
+    large, rank, slots = pkl5.Intracomm(communicator), communicator.rank, SlotDir.open(directory.slots)
+    # A rank that waited for its receiver would hold up its own sender, and so on through the whole job.
+    own = [task for task, sender in senders.items() if sender == rank]
+    sends = [large.isend(_read(slots, decision, task), decision.layout.primary(task)) for task in own]
+    received = {
+        task: large.recv(source=senders[task]) for task in decision.layout.primaries_of(rank) if task in senders
+    }
+    pkl5.Request.waitall(sends)
+    if rank == min(decision.ranks_of[decision.host_of[rank]]):
+        for snapshot in slots.inventory():
+            if snapshot.boundary < decision.safe:
+                slots.free(snapshot, decision.generation)
+    return decision, received
+
+
+def _read(slots: SlotDir, decision: Decision, task: TaskId) -> HandedOver:
+    for found in slots.inventory(task):
+        counts = in_current_history(found.boundary, found.generation, decision.history)
+        if counts and found.boundary == decision.boundary and not isinstance(parts := slots.read(found, ()), Refusal):
+            return HandedOver(parts, committed_called_of(found.note))
+    raise TaskgraphError(f"the snapshot of task {task} at boundary {decision.boundary} is gone from its host")

@@ -1,0 +1,204 @@
+"""Take over the snapshots that earlier attempts of a supervised job left on this host.
+
+Rule 1: kill all ranks and keepers of the earlier attempts on this host before reading their snapshots, so that no
+process writes to them any more. Rule 2: if this is interrupted at any point, the next attempt can do it again. So the
+snapshots are moved in one step, and the old directory is removed last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.host.roster import close_roster
+from taskgraph.engine.host.stale_runs import remove_left_by_launcher
+from taskgraph.engine.keeper.etcd_keeping import EtcdKeeping
+from taskgraph.engine.keeper.guard import find_keepers
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.ids import Epoch, Host
+from taskgraph.protocol.attempts import first_generation
+from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint
+from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
+from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.notes import read_inventory
+from taskgraph.snapshots.slots import SlotDir
+from taskgraph.system.files import write_process
+from taskgraph.system.host_directory import HostDir, machine
+from taskgraph.system.processes import Process, alive, kill, kill_group
+from taskgraph.system.rank_status import RankStatusTable
+from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.system.user_directory import shared_memory, user_files
+
+log = logging.getLogger(__name__)
+
+_KILL_S = 10.0
+_UNLOCK_S = 2.0
+
+
+def directories(base: Path, supervisor_id: str) -> Iterator[tuple[HostDir, KeeperSpec]]:
+    """Yield the directories of all jobs of a supervisor on this machine, the oldest attempt first."""
+    found = []
+    for path in user_files(base):
+        if re.fullmatch(r".+-[0-9a-f]{8}-\d+", path.name):
+            with contextlib.suppress(UsageError, OSError, ValueError, KeyError, TypeError):
+                directory = HostDir.open(path)
+                spec = KeeperSpec.decode(directory.spec.read_text(encoding="utf-8"))
+                if spec.attempt is not None and spec.attempt.supervisor_id == supervisor_id and _is_of_here(directory):
+                    found.append((spec.attempt.number, directory, spec))
+    for _, directory, spec in sorted(found, key=lambda item: item[0]):
+        yield directory, spec
+
+
+def _is_of_here(directory: HostDir) -> bool:
+    """Return True if a directory was made on this machine since its last boot: machines may share a filesystem."""
+    return directory.owner.read_text(encoding="utf-8").split("\n", 1)[1] == machine()
+
+
+def end_all(directory: HostDir) -> None:
+    """Kill the keeper and the ranks of a directory, and wait until they are gone. The keeper's etcd ends with it.
+
+    Raises
+    ------
+    TaskgraphError
+        A process is still alive after 10 s.
+    """
+    files = set()
+    processes = find_keepers(directory)
+    with contextlib.suppress(FileNotFoundError):
+        for entry in close_roster(directory):
+            processes += [] if entry.left else [entry.process]
+            files |= set(entry.files)
+    for process in processes:
+        if kill(process):
+            log.info("killed %s, which was left over from an earlier attempt", process)
+        kill_group(process)
+    _wait_for_end(processes)
+    remove_left_by_launcher(files)
+
+
+def _wait_for_end(processes: list[Process]) -> None:
+    deadline = time.monotonic() + _KILL_S
+    while any(map(alive, processes)):
+        if time.monotonic() > deadline:
+            left = ", ".join(map(str, filter(alive, processes)))
+            raise TaskgraphError(f"{left} of an earlier attempt cannot be killed: still alive after {_KILL_S:.0f} s")
+        time.sleep(0.002)
+
+
+def remove(directory: HostDir) -> None:
+    """Remove a directory whose processes have all ended, and the data of its etcd."""
+    data = directory.etcd_data()
+    deadline = time.monotonic() + _UNLOCK_S
+    EtcdKeeping(data).end()
+    while data.exists() and time.monotonic() < deadline:  # the kernel may still hold the lock of the killed keeper
+        time.sleep(0.01)
+        EtcdKeeping(data).end()
+    directory.remove()
+
+
+def remove_cancelled(host: Host, attempt: SupervisedAttempt) -> None:
+    """Remove what a launch has left on this host that had the same number, and was given up before it began."""
+    for directory, spec in directories(shared_memory(), attempt.supervisor_id):
+        if spec.host == host and spec.attempt == attempt:
+            end_all(directory)
+            remove(directory)
+
+
+def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> InheritedSnapshots | None:
+    """Take over the snapshots that earlier attempts of a run left on this host. Return None if there are none.
+
+    Parameters
+    ----------
+    directory
+        The directory of this attempt, still without slots. The slots found are moved there.
+    """
+    commit_point, entered, found = NO_COMMIT, -1, False
+    others = [
+        old
+        for old, spec in directories(directory.base, attempt.supervisor_id)
+        if spec.host == host and spec.attempt is not None and spec.attempt.job == attempt.job
+        if old.path != directory.path
+    ]
+    for old in others:
+        with contextlib.suppress(OSError):  # without a live process it would be removed as stale
+            write_process(old.owner, Process.current(), machine())
+        end_all(old)
+    for old in reversed(others):  # the newest attempt has taken over the slots of the others
+        commit_point = max(commit_point, _recorded_commit(old))
+        entered = max(entered, _newest_epoch(old))
+        found = _move(old.slots, directory.slots) or found
+        _move(old.path / "faults", directory.path / "faults")
+    inherited = _read(directory, attempt, commit_point, entered) if found or commit_point != NO_COMMIT else None
+    for old in others:
+        remove(old)
+    return inherited
+
+
+def held_here(attempt: SupervisedAttempt) -> dict[Host, tuple[HostDir, KeeperSpec]]:
+    """Return the directories of this machine with snapshots that can be rescued, by host. They are of the last job."""
+    found = [one for one in directories(shared_memory(), attempt.supervisor_id) if one[0].slots.exists()]
+    jobs = {spec.attempt_id: spec.attempt.job for _, spec in found if spec.attempt is not None}
+    last = [(directory, spec) for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]
+    return {spec.host: (directory, spec) for directory, spec in last if spec.for_rescue and not directory.over.exists()}
+
+
+def look_at(directory: HostDir, attempt: SupervisedAttempt) -> InheritedSnapshots:
+    """Return the snapshots in the directory of an earlier attempt, and leave them there. None can be added later."""
+    return _read(directory, attempt, _recorded_commit(directory), _newest_epoch(directory))
+
+
+def pass_on(directory: HostDir, commit_point: CommitPoint) -> None:
+    """Record the newest commit of earlier attempts in the commit records of this one."""
+    commits = CommitRecords.open(directory.commits)
+    commits.line(0).record(*commit_point)
+    commits.close()
+
+
+def _recorded_commit(directory: HostDir) -> CommitPoint:
+    try:
+        commits = CommitRecords.open(directory.commits)
+    except (OSError, ValueError):
+        return NO_COMMIT
+    try:
+        return commits.read()[0]
+    finally:
+        commits.close()
+
+
+def _newest_epoch(directory: HostDir) -> Epoch:
+    try:
+        status = RankStatusTable.open(directory.rank_status)
+    except (OSError, ValueError):
+        return -1
+    try:
+        return status.newest_epoch()
+    finally:
+        status.close()
+
+
+def _move(old: Path, new: Path) -> bool:
+    try:
+        os.rename(old, new)
+    except OSError:  # it does not exist, or was moved before
+        return False
+    return True
+
+
+def _read(
+    directory: HostDir, attempt: SupervisedAttempt, commit_point: CommitPoint, entered: Epoch
+) -> InheritedSnapshots:
+    if not directory.slots.exists():
+        return InheritedSnapshots((), commit_point)
+    slots = SlotDir.open(directory.slots)
+    slots.raise_floor(first_generation(attempt.number))
+    held = slots.inventory()
+    newest = max(held, key=lambda slot: slot.generation, default=None)
+    history = () if newest is None else slots.history(newest.generation)
+    generation = -1 if newest is None else newest.generation
+    return InheritedSnapshots(read_inventory(slots), commit_point, generation, history, entered)

@@ -1,0 +1,223 @@
+"""Decide where an attempt resumes: from snapshots of an earlier one, from a checkpoint, or from scratch."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from taskgraph.checkpoints.candidates import (
+    LIST_S,
+    Candidates,
+    allow_fresh_start,
+    ask,
+    candidates,
+    pass_over,
+    verified,
+    within,
+)
+from taskgraph.checkpoints.catalog import ResumePoint
+from taskgraph.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.checkpoints.job_arrays import warn_of_unfinished_sibling
+from taskgraph.checkpoints.reading import read_summary
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.config import Config
+from taskgraph.engine.site import HERE, ROOT, Site, from_all, together
+from taskgraph.errors import CheckpointError, TaskgraphError
+from taskgraph.ids import Host, Rank, TaskId
+from taskgraph.protocol.attempts import first_generation
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.decision import Decision, initial_decision
+from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
+from taskgraph.snapshots.hooks import Conclude
+from taskgraph.snapshots.replicas import JobDefinition
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+
+def first_decision(
+    config: Config,
+    attempt: int,
+    host_of: Mapping[Rank, Host],
+    layout: Layout,
+    inherited: Mapping[Host, InheritedSnapshots],
+    checkpoint: Name | None,
+    *,
+    had_begun: bool,
+) -> Decision:
+    """Return the first decision of an attempt. Each rank computes the same one.
+
+    Parameters
+    ----------
+    attempt
+        Number of earlier attempts of the run.
+    checkpoint
+        The newest complete checkpoint; None if there is none.
+    had_begun
+        True if an earlier attempt may have committed epochs.
+
+    Raises
+    ------
+    TaskgraphError
+        The job was launched again, but its state is lost.
+    """
+    fresh = initial_decision(host_of, layout, checkpoint=checkpoint)
+    if attempt == 0:
+        return fresh
+    found = first_decision_after_relaunch(
+        attempt,
+        host_of,
+        layout,
+        inherited,
+        had_begun=had_begun,
+        checkpoint=None if checkpoint is None else checkpoint.boundary,
+    )
+    if isinstance(found, StateLost):
+        raise TaskgraphError(
+            f"{found.why}, and there is no complete checkpoint: the job cannot resume after the loss of its launcher; "
+            f"to survive this, use backups={config.backups + 1} on more hosts, or checkpoint=..."
+        )
+    return found or replace(fresh, generation=first_generation(attempt))
+
+
+def find_resume_point(
+    communicator: Intracomm,
+    config: Config,
+    site: Site,
+    layout: Layout,
+    inherited: Mapping[Host, InheritedSnapshots],
+    heartbeat: HeartbeatWriter | None,
+) -> ResumePoint:
+    """Find the state from which the job resumes. If a checkpoint is damaged, warn and try the one before it.
+
+    Parameters
+    ----------
+    heartbeat
+        The heartbeat of the run in the checkpoint store; None if the job has no checkpoints. The root writes the first
+        one, which fails if another run of the job is alive.
+
+    Raises
+    ------
+    StartFailed
+        Another run of the job is alive; a checkpoint is required but missing; the checkpoint belongs to a different
+        job; all checkpoints are damaged; or the store cannot be read.
+    """
+    store = None
+    if heartbeat is not None:
+        store = heartbeat.store
+        shows = together(communicator, lambda: site.rank == ROOT and heartbeat.enter())
+        shows, store.owner = communicator.bcast((shows, store.owner), root=ROOT)
+        if shows:
+            warn_if_not_shared(communicator, site, store)
+    choices = together(communicator, lambda: _choices(config, site, store))
+    attempt = 0 if site.attempt is None else site.attempt.number
+    begun = from_all(communicator, site.attempt is not None and site.attempt.has_begun_before())
+    host_of = dict(enumerate(site.hosts))
+
+    def decide(checkpoint: Name | None) -> Decision:
+        return first_decision(config, attempt, host_of, layout, inherited, checkpoint, had_begun=any(begun))
+
+    found: Candidates = communicator.bcast(choices, root=ROOT)
+    manifests, useless = found.manifests, dict[Name, str]()
+    for manifest in manifests:
+        decision = together(communicator, partial(decide, manifest.name))
+        if decision.checkpoint is not None and store is not None:
+            verify = partial(verified, store, manifest, layout.primaries_of(site.rank), site.rank == ROOT)
+            answers = from_all(communicator, together(communicator, verify))
+            problem = next((answer for answer in answers if isinstance(answer, str)), None)
+            if problem is not None:
+                useless[manifest.name] = problem
+                if site.rank == ROOT:
+                    pass_over(store, manifest.name, problem)
+                continue
+            committed_called = min(answer for answer in answers if isinstance(answer, int))
+            decision = replace(decision, committed_called=min(committed_called, decision.boundary))
+        return ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.is_extended)
+    decision = together(communicator, lambda: decide(None))
+    if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
+        damaged = {**found.damaged, **useless}
+        together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=attempt == 0))
+        if site.rank == ROOT and attempt == 0:
+            warn_of_unfinished_sibling(config)
+    return ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id)
+
+
+def find_resume_point_alone(config: Config, layout: Layout, heartbeat: HeartbeatWriter | None) -> ResumePoint:
+    """Do the same as `find_resume_point` for a job in one process.
+
+    Raises
+    ------
+    TaskgraphError
+        In the cases in which `find_resume_point` raises StartFailed.
+    """
+    run = "" if heartbeat is None else heartbeat.run
+    if heartbeat is not None:
+        heartbeat.enter()
+        store = heartbeat.store
+        found = candidates(store, config)
+        manifests, useless = found.manifests, dict[Name, str]()
+        for manifest in manifests:
+            committed_called = verified(store, manifest, tuple(range(config.num_tasks)), True)
+            if isinstance(committed_called, str):
+                useless[manifest.name] = committed_called
+                pass_over(store, manifest.name, committed_called)
+                continue
+            decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
+            return ResumePoint.after(manifest, decision, run, tuple(useless), found.is_extended)
+        allow_fresh_start(store, config, {**found.damaged, **useless})
+        warn_of_unfinished_sibling(config)
+    return ResumePoint(decision=initial_decision({0: HERE}, layout), run=run, origin=run)
+
+
+def compare_with_checkpoint(
+    definition: JobDefinition, store: CheckpointStore, name: Name, tasks: Iterable[TaskId]
+) -> Callable[[Conclude], None]:
+    """Read the summaries of some tasks, and return the function that lets the job compare itself with them.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+    resumes = definition.hooks.resumes
+    manifest = None if resumes is None else ask(store, partial(store.manifest, name))
+    if resumes is None or manifest is None:
+        return lambda conclude: None
+    summaries = {task: read_summary(store, manifest, task) for task in tasks}
+    return partial(resumes, {task: one for task, one in summaries.items() if one is not None})
+
+
+def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:
+    if store is None or site.rank != ROOT:
+        return Candidates()
+    again = site.attempt_id if site.attempt is not None and site.attempt.number else None
+    return candidates(store, config, again)
+
+
+def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointStore) -> None:
+    """Warn if some host cannot see what the root has written to the store: no checkpoint would ever be complete."""
+
+    def sees() -> bool | None:
+        try:
+            return within(LIST_S, lambda: store.sees_heartbeat(site.attempt_id), f"{store.url} has not answered")
+        except CheckpointError as error:
+            log.warning("NO CHECKPOINTS for now: %s. The job goes on", error)
+            return None
+
+    looks = site.rank == site.local[0]
+    seen = from_all(communicator, sees() if looks else None)
+    blind = [host for host, saw in zip(site.hosts, seen, strict=True) if saw is False]
+    if site.rank == ROOT and blind:
+        log.warning(
+            "THERE WILL BE NO CHECKPOINTS: hosts %s do not see what rank %d writes to %s; use a place that all ranks "
+            "share",
+            ", ".join(blind),
+            ROOT,
+            store.url,
+        )

@@ -1,0 +1,270 @@
+"""Start a loop program."""
+
+from __future__ import annotations
+
+import logging
+import os
+import types
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from taskgraph.checkpoints.inputs import ARGUMENTS
+from taskgraph.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.checkpoints.same_name import numbered
+from taskgraph.config import Config, from_environment
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.rank.base_job import BaseJob
+from taskgraph.resume.provenance import Provenance
+from taskgraph.run_loop import adapters  # noqa: F401  # it offers them
+from taskgraph.run_loop.interrupt import InterruptHandled
+from taskgraph.run_loop.process.exit_handlers import ExitHandlers, replace_register
+from taskgraph.run_loop.process.private import PrivateValues
+from taskgraph.run_loop.process.same_start import keep_differing
+from taskgraph.run_loop.program import Program
+from taskgraph.run_loop.sandbox.executors import watch_executors
+from taskgraph.run_loop.sandbox.kept_files import remove_temporary
+from taskgraph.run_loop.sandbox.recording import stop_recording
+from taskgraph.run_loop.sandbox.undone_files import allow_files
+from taskgraph.run_loop.sandbox.world import allow_world
+from taskgraph.run_loop.task import LoopTask
+from taskgraph.run_loop.watched import WatchedTasks
+from taskgraph.snapshots.hooks import ProgramHooks
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.state import holdings, patches, random_state, seeds
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.cpython.trials import require_loops
+from taskgraph.state.patches import When
+from taskgraph.system.launcher import Launched, detect
+from taskgraph.system.mpi_finalize import replace_finalize, restore_finalize
+from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.tasks.task_messenger import MOST_TASKS
+from taskgraph.watch.console.reporter import Reporter
+
+log = logging.getLogger(__name__)
+
+
+class _LoopJob(BaseJob):
+    """A job that runs loop programs. People see the steps of its loops, not the epochs."""
+
+    def __init__(self, name: str, tasks: int, **options: Any) -> None:
+        super().__init__(name, tasks, **options)
+        self.made: dict[TaskId, LoopTask] = {}
+        self.private: PrivateValues | None = None
+        self.provenance: Provenance | None = None
+
+    def program(self) -> JobDefinition:
+        """Return the configured job."""
+        assert self.private is not None
+        compare = partial(keep_differing, self.private)
+        resumes = None if self.provenance is None else self.provenance.compare
+        hooks = ProgramHooks(compare=compare, resumes=resumes, locate=self._locate, watched=WatchedTasks(self.made))
+        return replace(super().program(), returns_result=True, hooks=hooks)
+
+    def _locate(self, boundary: Epoch) -> str | None:
+        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
+        known = (task.positions.get(boundary) for _, task in sorted(self.made.items()))
+        return next(filter(None, known), "the last saved step") if boundary else None
+
+    def step_of(self, task_id: TaskId) -> int | None:
+        """Return how many steps a task has done before its current one, or None outside of its loops."""
+        task = self.made[task_id]
+        return task.steps_before if task.is_in_loop else None
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return Reporter(self.config, launched, self._position)
+
+    def _position(self) -> JobPosition:
+        """Return how far the first task is that still runs in this process. Backups of tasks do not run."""
+        begun = [task for _, task in sorted(self.made.items()) if task.has_begun]
+        if not begun:
+            return JobPosition("step", 0, is_in_loop=False)
+        task = next((task for task in begun if not task.thread.is_done), begun[0])
+        at, beats = task.count, task.mailbox.steps
+        earlier = 0 if task.thread.is_done else task.steps_before - at.step  # at its end it counts all its steps
+        is_in_loop = task.is_in_loop and not task.is_on_its_way_back
+        return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
+
+
+def _number_of_tasks(config: Config) -> int:
+    """Return the number of tasks of the checkpoint to resume from, or else that of the processes.
+
+    If ``taskgraph run`` has launched the program again, perhaps with fewer processes, the first launch counts.
+
+    Raises
+    ------
+    UsageError
+        The launcher does not tell the number of processes.
+    CheckpointError
+        The store cannot be read.
+    """
+    launched = detect(os.environ)
+    try:
+        if tasks := tasks_of_checkpoint(numbered(config)):
+            return tasks
+    except TaskgraphError as error:
+        if launched is None or launched.size == 1:
+            raise
+        # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
+        logging.getLogger(__name__).warning("the number of tasks of the checkpoint is not known: %s", error)
+    attempt = SupervisedAttempt.of(config.supervised)
+    if attempt is not None and attempt.number:
+        return attempt.first_ranks
+    if launched is None:
+        return 1
+    if launched.size is None:
+        raise UsageError(f"tasks=None: {launched.launcher} does not tell the number of processes: give tasks=")
+    return launched.size
+
+
+def _of_program(error: Exception) -> types.TracebackType | None:
+    """Return the part of the traceback that lies in the program. An error of taskgraph explains itself."""
+    found = error.__traceback__
+    while found is not None and found.tb_frame.f_globals.get("__name__", "").startswith("taskgraph."):
+        found = found.tb_next
+    return found if found is not None or isinstance(error, TaskgraphError) else error.__traceback__
+
+
+def run(
+    function: Callable[..., Any],
+    args: tuple[Any, ...] = (),
+    tasks: int | None = None,
+    name: str | None = None,
+    **options: Any,
+) -> Any:
+    """Run a function as several tasks whose loops over ``comm.steps`` survive the death of processes.
+
+    Each process calls this, as in ``mpirun -n N python driver.py``. Plain ``python driver.py`` runs all tasks in one
+    process and gives the same result.
+
+    Parameters
+    ----------
+    function
+        Called once for each task, as ``function(comm, *args)``. `comm` has the methods of mpi4py's communicators. If it
+        is a method, each task gets a copy of the object, and the original stays as it is.
+    args
+        Each task gets copies of them, since tasks of one process would share the originals. Read-only arrays are not
+        copied. A run that resumes from a checkpoint needs the same arguments, but its loops may have more steps.
+    tasks
+        Number of tasks. They are spread over the processes. When a process dies, its tasks move to others. None:
+        ``TASKGRAPH_NUM_TASKS``, or else as many as there were when the checkpoint was written, or else as there are
+        processes.
+    name
+        Name of the job. None: ``TASKGRAPH_NAME``, or else the name of the function. With `checkpoint` one of the first
+        two is required.
+    **options
+        The options of `taskgraph.Job`.
+
+    Returns
+    -------
+    object
+        The result of task 0, on the process where task 0 ran. None on the others.
+
+    Raises
+    ------
+    SystemExit
+        The job failed. The reason was printed.
+    UsageError
+        `function` is not a function, does not take `args`, or an option is wrong.
+    """
+    if "num_tasks" in options:
+        raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
+    with ExitStack() as stack:
+        program = _load(stack, function, args)
+        job = _configure(program, tasks, name, options)
+        try:
+            status = _start(stack, job, program)
+        except Exception as error:
+            error.__traceback__ = _of_program(error)
+            raise
+    if status:
+        raise SystemExit(status)
+    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
+        log.warning(
+            "%s has ended without a loop over comm.steps, so it was not protected: a failure or a time limit would "
+            "have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`",
+            program.name,
+        )
+    return job.made[0].result if 0 in job.made else None
+
+
+def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...]) -> Program:
+    """Find what the tasks of this process share. `stack` undoes all that is replaced from here on."""
+    require_loops()
+    stack.callback(patches.undo, When.RESTART, When.FAILURE, When.JOB)
+    load_adapters()
+    # Both come first, or each task would get the originals back with its global variables.
+    replace_register()
+    replace_finalize()
+    patches.note(When.JOB, "mpi4py.MPI.Finalize", restore_finalize)
+    program = Program(function, args)
+    stack.enter_context(program.process_wide.with_globals())
+    return program
+
+
+def _configure(program: Program, tasks: int | None, name: str | None, options: dict[str, Any]) -> _LoopJob:
+    """Return the job for a program, given the other arguments of `run`."""
+    name = from_environment("name", os.environ) if name is None else name
+    tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
+    job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
+    if job.config.checkpoint is not None and name is None and job.config.check is None:
+        raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by it")
+    if tasks is None or job.config.checkpoint is not None:  # options from the environment are known only now
+        job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)
+    if job.config.checkpoint is not None and options.get("inputs") is None:
+        job.config = replace(job.config, inputs=(ARGUMENTS, *program.inputs()))
+    config = job.config
+    if config.epochs is not None:
+        raise UsageError(f"epochs={config.epochs}: a loop program has steps: give their number to comm.steps")
+    if config.protect_every != 1:
+        raise UsageError(
+            f"protect_every={config.protect_every}: a loop program itself decides when its state is copied"
+        )
+    if config.num_tasks > MOST_TASKS:
+        raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
+    return job
+
+
+def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
+    """Run a program, and return its status. `stack` gives the process back to the script."""
+
+    def build(task_id: TaskId) -> LoopTask:
+        task = job.made[task_id] = LoopTask(task_id, program, job.config)
+        return task
+
+    job.set_task_builder(build)
+    job.private = program.private
+    if job.config.checkpoint is not None:
+        job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
+    for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
+        stack.callback(forget)
+    seeds.stop_watching()
+    stack.callback(random_state.restore, random_state.begin_job(seeds.is_seeded()))
+    stack.enter_context(ExitHandlers(program.private, job.step_of))
+    stack.callback(_end_tasks, job, program, holdings.take())
+    watch_executors()
+    program.standard_input.begin()
+    program.libraries.begin()
+    if detect(os.environ) is None:  # under a launcher, Ctrl-C reaches the launcher
+        program.interrupt.pass_to(lambda: [task.thread for task in job.made.values()])
+    try:
+        return job.start()
+    except InterruptHandled:
+        for task in job.made.values():
+            task.flush_logs()
+        return 0
+
+
+def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) -> None:
+    """End the threads. The script finds the variables of the first task of its process, and the figures of task 0."""
+    for task in job.made.values():
+        task.close()
+    program.libraries.end()
+    if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
+        program.private.let_run(min(begun))
+    of_task = job.made[0].holdings if 0 in job.made else {}
+    holdings.switch_to(of_script | {name: one for name, one in of_task.items() if one})

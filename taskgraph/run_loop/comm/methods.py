@@ -1,0 +1,178 @@
+"""The methods of `comm` that mpi4py does not have: the loop, and what a program does outside of itself."""
+
+from __future__ import annotations
+
+import operator
+import os
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+
+from taskgraph.errors import UsageError
+from taskgraph.run_loop.logs import LogFile
+from taskgraph.state.cpython.flow import name_of_loop
+from taskgraph.state.loop_frame import loop_frame
+
+if TYPE_CHECKING:
+    from taskgraph.run_loop.steps import TaskSteps
+
+
+class TaskServices(Protocol):
+    """The methods of a task that `ProgramMethods` calls."""
+
+    def begin_steps(self, steps: StepRange, frame: types.FrameType) -> TaskSteps:
+        """Return the iterator of a loop in this frame."""
+
+    def on_commit(
+        self, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
+    ) -> None:
+        """Call a function when the current step can no longer be undone."""
+
+    def open_log(self, path: str, *, append: bool) -> None:
+        """Begin to write a file, or a file anew."""
+
+    def write_log(self, path: str, data: bytes) -> None:
+        """Append to a file."""
+
+    def tell_log(self, path: str) -> int:
+        """Return the size that a file will have."""
+
+    def close_log(self, path: str) -> None:
+        """Close a file."""
+
+
+class StepRange:
+    """What ``comm.steps(n)`` returns. Like a `range`, it can be in a variable, and be the range of several loops.
+
+    Attributes
+    ----------
+    start, stop
+        The first step, and the one after the last, or None.
+    label
+        A name for people.
+    name
+        Which call of ``comm.steps`` this is in its function.
+    """
+
+    def __init__(self, comm: ProgramMethods, start: int, stop: int | None, label: str, frame: types.FrameType) -> None:
+        self._comm = comm
+        self.start, self.stop, self.label = start, stop, label
+        self.name = name_of_loop(frame.f_code, frame.f_lasti)
+        self._line = frame.f_lineno
+
+    def __iter__(self) -> Iterator[int]:
+        frame = loop_frame(sys._getframe(1))
+        if frame is None:
+            return next(self)
+        return self._comm._services.begin_steps(self, frame)
+
+    def __next__(self) -> NoReturn:
+        raise UsageError(
+            f"line {self._line}: comm.steps was not used as `for step in comm.steps(n)`: what enumerate, zip, a "
+            "comprehension or the caller of a generator has counted would be lost in a failure"
+        )
+
+    def __len__(self) -> int:
+        if self.stop is None:
+            raise TypeError("comm.steps() without a number has no end")
+        return max(0, self.stop - self.start)
+
+
+class ProgramMethods:
+    """The methods of `comm` for the whole program. They are the same for every group of tasks."""
+
+    _services: TaskServices
+
+    def steps(self, *bounds: int | None, label: str = "") -> StepRange:
+        """Return the numbers of the steps of a loop that survives failures.
+
+        Write ``for step in comm.steps(n)`` instead of ``for step in range(n)``. When a process dies, another one takes
+        over its tasks. It restores everything that the loop can reach, and continues at the start of a step.
+
+        Parameters
+        ----------
+        *bounds
+            As for `range`: ``n``, or ``start, stop``. Without a number, or if the last one is None, the loop runs until
+            the program leaves it.
+        label
+            A name for this loop, which the progress display shows.
+        """
+        start, stop = _start_and_stop(bounds)
+        return StepRange(self, start, stop, label, sys._getframe(1))
+
+    def state(self, **names: Any) -> types.SimpleNamespace:
+        """Return a namespace with these attributes, for programs that prefer to have their state in one place.
+
+        It is kept like any other object that the loop uses. The values are not copied.
+        """
+        return types.SimpleNamespace(**names)
+
+    def on_commit(self, function: Callable[..., object], *arguments: Any, **keywords: Any) -> None:
+        """Call a function once the current step can no longer be undone. Use it to print, write files or send messages.
+
+        After a failure some steps run again, so a plain `print` may come twice. The functions run in the order of the
+        `on_commit` calls, each once, usually within a second. After a failure only the function that was interrupted
+        runs again. After the loss of a whole host, functions of the last second may run again. After the loss of all
+        processes, those since the last checkpoint do.
+
+        Parameters
+        ----------
+        function
+            It may not call `comm`.
+        *arguments, **keywords
+            Arguments of the function. They are copied when `on_commit` is called, arrays included. The object of a
+            method is copied too, so what the method changes in it is lost.
+
+        Raises
+        ------
+        UsageError
+            An argument cannot be copied, such as an open file.
+        """
+        self._services.on_commit(function, arguments, keywords)
+
+    def open(
+        self, path: str | os.PathLike[str], mode: str = "w", encoding: str = "utf-8", newline: str | None = None
+    ) -> LogFile:
+        """Open a file to write to in several steps, such as a log. Each line is in it once, whatever fails.
+
+        The file gets the lines of a step once this step can no longer be undone, usually within a second.
+
+        Parameters
+        ----------
+        path
+            No other task or program may write to this file. If the program runs on several hosts, use a directory that
+            they share.
+        mode
+            ``"w"``: remove what the file contains. ``"a"``: keep it. ``"wb"``, ``"ab"``: write bytes, not text.
+        newline
+            None or an empty string, as the module `csv` wants it. Newlines are written as they are.
+
+        Raises
+        ------
+        UsageError
+            Another task has opened the file, or `mode` is a different one.
+        OSError
+            The file cannot be written.
+        """
+        if mode not in ("w", "a", "wb", "ab"):
+            raise UsageError(
+                f"comm.open: mode={mode!r} is not 'w', 'a', 'wb' or 'ab': to read a file, use open within a step"
+            )
+        if newline:
+            raise UsageError(f"comm.open: newline={newline!r} is not supported: write the line ends yourself")
+        log = LogFile(self._services, os.path.abspath(path), None if "b" in mode else encoding)
+        self._services.open_log(log.name, append="a" in mode)
+        return log
+
+
+def _start_and_stop(bounds: tuple[int | None, ...]) -> tuple[int, int | None]:
+    """Return the first step of a loop, and the one after the last."""
+    said = f"comm.steps({', '.join(map(repr, bounds))})"
+    if len(bounds) > 2:
+        raise UsageError(f"{said}: comm.steps counts by one: give it the number of steps, and multiply in the loop")
+    start, stop = (0, *bounds) if len(bounds) == 1 else bounds or (0, None)
+    try:
+        return operator.index(start), None if stop is None else operator.index(stop)  # type: ignore[arg-type]
+    except TypeError:
+        raise UsageError(f"{said}: the number of steps has to be an integer") from None

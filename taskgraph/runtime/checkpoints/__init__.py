@@ -1,1 +1,0 @@
-"""When checkpoints are written, and from which one a run resumes."""

@@ -1,1 +1,0 @@
-"""The keeper: the process that watches the ranks of a host."""

@@ -1,1 +1,0 @@
-"""What runs in each pod of a Kubernetes Job: its agent, and in pod 0 the supervisor too."""

@@ -1,1 +1,0 @@
-"""Injected failures, and proofs of the results of a run."""

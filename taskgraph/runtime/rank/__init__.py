@@ -1,1 +1,0 @@
-"""One rank of a job under MPI, from start to end."""

@@ -1,1 +1,0 @@
-"""The code that watches etcd, used by each rank and each keeper."""

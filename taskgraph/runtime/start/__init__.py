@@ -1,1 +1,0 @@
-"""The start of a job: from N processes to the first decision."""

@@ -1,1 +1,0 @@
-"""The tasks of a rank, and the snapshots of their protected state."""

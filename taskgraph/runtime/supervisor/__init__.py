@@ -1,1 +1,0 @@
-"""``taskgraph run``: launch a job, watch it, and launch it again."""

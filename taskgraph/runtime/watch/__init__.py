@@ -1,1 +1,0 @@
-"""Let people watch a job: each rank samples what it does, and one of them keeps the record of the run."""

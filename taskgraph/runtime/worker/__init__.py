@@ -1,1 +1,0 @@
-"""The main thread of a rank."""

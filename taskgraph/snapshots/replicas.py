@@ -1,0 +1,457 @@
+"""The tasks of one rank: build them, restore them, and call their methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph._native.bindings import Bindings, first_changed
+from taskgraph._native.channel import EpochRunner, Port
+from taskgraph._native.repeats import QuickContext, compose
+from taskgraph.config import Config
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.inventory import NO_END, SnapshotId
+from taskgraph.protocol.messages import Restore
+from taskgraph.snapshots.hooks import ProgramHooks
+from taskgraph.snapshots.protected_names import ProtectedNames
+from taskgraph.snapshots.unprotected import SharedGenerators, Unprotected
+from taskgraph.tasks.context import Context, EndMaker
+from taskgraph.tasks.framework import Framework, Saved, Stored
+from taskgraph.tasks.linkage import Linkage
+from taskgraph.tasks.on_commit import CommitCalls
+from taskgraph.tasks.task import Task
+
+_Answer = TypeVar("_Answer")
+
+Build = Callable[[TaskId], object]
+"""Builds the task with an id. The caller checks that it returns a `Task`."""
+
+
+class HandedOver(NamedTuple):
+    """A snapshot from another host: its parts, and the epoch up to which ``committed`` had been called."""
+
+    parts: Sequence[bytearray]
+    committed_called: Epoch
+
+
+@dataclass(frozen=True, slots=True)
+class JobDefinition:
+    """The configuration made by the driver. It is the same on every rank.
+
+    Attributes
+    ----------
+    returns_result
+        Whether the driver gets a result on the rank of task 0 when the job has ended.
+    hooks
+        Where the engine calls a loop program.
+    handed_over
+        The snapshots that other hosts have sent for the tasks of this rank.
+    """
+
+    config: Config
+    build: Build
+    linkages: Mapping[str, Linkage]
+    returns_result: bool = False
+    hooks: ProgramHooks = field(default_factory=ProgramHooks)
+    handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Replica:
+    """One task on this rank.
+
+    Attributes
+    ----------
+    state
+        The protected state, by name, in the order declared.
+    arrays, saved
+        The arrays of the protected state, and the rest of it.
+    saved_bytes
+        The size of each of the rest when it was last saved, by name.
+    names
+        The names by which the task refers to the arrays.
+    unprotected
+        Checks the task after the first epoch that this rank has run of it. None once that is done.
+    overrides_committed
+        True if the task overrides `committed`.
+    context
+        The context for composing epochs; None if this rank does not run the task.
+    calls
+        The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
+    since
+        The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
+    """
+
+    id: TaskId
+    task: Task
+    framework: Framework
+    state: Mapping[str, NDArray[Any] | Saved]
+    arrays: list[NDArray[Any]] = field(init=False)
+    saved: list[Saved] = field(init=False)
+    saved_bytes: dict[str, int] = field(init=False, default_factory=dict)
+    names: ProtectedNames = field(init=False)
+    unprotected: Unprotected | None = field(init=False)
+    overrides_committed: bool = field(init=False)
+    context: Context | None = field(default=None)
+    calls: CommitCalls = field(init=False)
+    since: Epoch = field(default=0)
+
+    @property
+    def has_only_arrays(self) -> bool:
+        """Whether the state consists of the same arrays at every boundary."""
+        return not self.saved and self.framework.parts is None
+
+    def __post_init__(self) -> None:
+        self.calls = CommitCalls(self.task)
+        self.arrays = [value for value in self.state.values() if isinstance(value, np.ndarray)]
+        self.saved = [value for value in self.state.values() if isinstance(value, Saved)]
+        self.overrides_committed = getattr(self.task.committed, "__func__", None) is not Task.committed
+
+    def parts(self) -> list[Any]:
+        """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then `SavedParts`.
+
+        Calls user code.
+
+        Raises
+        ------
+        UsageError
+            A ``save`` function did not return bytes.
+        """
+        parts: list[Any] = [*self.arrays]
+        for name, value in self.state.items():
+            if isinstance(value, Saved):
+                data = value.save()
+                if not isinstance(data, bytes | bytearray | memoryview):
+                    raise UsageError(f"save of {name!r} in task {self.id} returned {type(data).__name__}, not bytes")
+                parts.append(data)
+                self.saved_bytes[name] = len(data)
+        more = self.framework.parts
+        return [*parts, self.calls.save(), *([] if more is None else more.save())]
+
+    def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
+        """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""
+        for saved, data in zip(self.saved, strings, strict=False):
+            saved.load(bytes(data))
+        calls, *more = strings[len(self.saved) :]
+        self.calls.load(bytes(calls), calls_done)
+        if self.framework.parts is not None:
+            self.framework.parts.load(more, from_file)
+
+
+@contextmanager
+def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
+    """Make the protected arrays behind `views` read-only: a change would be lost after a failure.
+
+    They stay so if an error ends the job.
+    """
+    arrays = [view.base for view in views if isinstance(view.base, np.ndarray)]
+    writeable = [array for array in arrays if array.flags.writeable]
+    for array in writeable:
+        array.flags.writeable = False
+    yield
+    for array in writeable:
+        array.flags.writeable = True
+
+
+class RestoreSource(Protocol):
+    """The part of `SnapshotStore` from which tasks are restored."""
+
+    def declare(self, replica: Replica) -> None:
+        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+
+    def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
+        """Restore a task from a slot. Return the epoch up to which ``committed`` had been called."""
+
+    def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
+        """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called."""
+
+    def note_calls(self, task: TaskId, calls_done: int) -> None:
+        """Record that the `on_commit` calls of a task numbered below `calls_done` have been made.
+
+        Raises
+        ------
+        EpochAborted
+            The generation is over, so that this rank may make no further call.
+        """
+
+
+class Replicas:
+    """The tasks of this rank, through all generations.
+
+    Parameters
+    ----------
+    runner
+        Its `caller` is set to the task whose user code runs outside of compute.
+    maker
+        Makes channel ends and processors.
+
+    Attributes
+    ----------
+    primaries
+        The tasks that this rank runs, by ascending id.
+    bindings
+        For each of these, the references that lead to its protected arrays; None if it has none.
+    asked
+        The highest exit status that a task has passed to `shutdown`, or `NO_END`.
+    may_ask
+        True until the last epoch has ended: then `shutdown` is no longer allowed.
+    has_calls
+        True if an `on_commit` call waits for a commit.
+    """
+
+    def __init__(self, definition: JobDefinition, runner: EpochRunner, maker: EndMaker) -> None:
+        self._definition = definition
+        self._runner = runner
+        self._maker = maker
+        self._all: dict[TaskId, Replica] = {}
+        self.primaries: list[Replica] = []
+        self._tasks: list[Task] = []
+        self._contexts: list[Context] = []
+        self.bindings: list[Bindings | None] = []
+        self.asked = NO_END
+        self.may_ask = True
+        self.has_calls = False
+        self._with_calls: set[CommitCalls] = set()
+        self._generators: SharedGenerators | None = None
+
+    def __iter__(self) -> Iterator[Replica]:
+        return iter(self._all.values())
+
+    def __getitem__(self, task: TaskId) -> Replica:
+        return self._all[task]
+
+    def adopt(self, restore: Restore, generation: Generation, snapshots: RestoreSource) -> dict[TaskId, Epoch]:
+        """Adopt the layout of a generation.
+
+        Restores or rebuilds the tasks that this rank runs, builds those that it backs up, and drops all others.
+
+        Returns
+        -------
+        dict
+            For each task that was restored from a slot or a checkpoint, the epoch up to which ``committed`` had been
+            called.
+        """
+        self.asked, self.may_ask = NO_END, True
+        before, self._all, self.primaries = self._all, {}, []
+        committed_called: dict[TaskId, Epoch] = {}
+        for snapshot in restore.snapshots:
+            replica = before.get(snapshot.task) or self._make(snapshot.task, True, snapshots)
+            self._runner.caller = snapshot.task
+            replica.names.put_back()
+            committed_called[snapshot.task] = snapshots.restore(snapshot, replica)
+            self._runner.caller = None
+            self._promote(replica, restore.boundary, generation)
+        for task in restore.rebuild:
+            replica = self._make(task, True, snapshots)
+            if restore.checkpoint is not None:
+                self._runner.caller = task
+                committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
+                self._runner.caller = None
+            elif (handed := self._definition.handed_over.pop(task, None)) is not None:
+                self._runner.caller = task
+                for array, part in zip(replica.arrays, handed.parts, strict=False):
+                    array.ravel("K").view(np.uint8)[:] = np.frombuffer(part, np.uint8)
+                replica.load(handed.parts[len(replica.arrays) :], 0, from_file=False)
+                self._runner.caller = None
+                committed_called[task] = handed.committed_called
+            self._promote(replica, restore.boundary, generation)
+        for task in restore.backups:
+            known = before.get(task)
+            replica = self._all[task] = known or self._make(task, False, snapshots)
+            replica.framework.is_primary = False
+            replica.context = None
+            if known is None and generation:
+                self._call(replica, replica.task.became_backup)
+        self._list_primaries()
+        if not generation and not self._definition.returns_result:  # loop programs have generators of their own
+            self._generators = SharedGenerators()
+        return committed_called
+
+    def rehearse(self, boundary: Epoch, snapshots: RestoreSource) -> None:
+        """Build each task anew and restore it, as if a failure had moved it to this rank."""
+        saved = {old.id: self.parts(old.id) for old in self.primaries}
+        self._all, self.primaries = {}, []
+        for task, parts in saved.items():
+            replica = self._make(task, True, snapshots)
+            self._runner.caller = task
+            for array, part in zip(replica.arrays, parts, strict=False):
+                array[...] = part
+            replica.load([bytearray(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
+            self._runner.caller = None
+            self._promote(replica, boundary, 1)
+        self._list_primaries()
+
+    def _list_primaries(self) -> None:
+        self.primaries.sort(key=lambda replica: replica.id)
+        self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
+        self.has_calls = bool(self._with_calls)
+        self._tasks = [replica.task for replica in self.primaries]
+        self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
+        self.bindings = [replica.names.bindings for replica in self.primaries]
+
+    def _promote(self, replica: Replica, boundary: Epoch, generation: Generation) -> None:
+        """Make a replica the primary of its task in a generation that resumes at a boundary."""
+        config = self._definition.config
+        was_primary = replica.context is not None
+        replica.framework.is_primary = True
+        if replica.context is None:
+            replica.since = boundary
+            replica.context = QuickContext(
+                replica.id,
+                config.num_tasks,
+                self._definition.linkages,
+                config.seed,
+                self.shutdown,
+                self._maker,
+                partial(self._on_commit, replica.calls),
+            )
+        else:
+            replica.context.discard_composition()
+        self._all[replica.id] = replica
+        self.primaries.append(replica)
+        if failures_before(generation) and not was_primary:
+            self._call(replica, replica.task.became_primary)
+
+    def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
+        """Build a task and run its `init`.
+
+        Raises
+        ------
+        UsageError
+            The builder returned no `Task`.
+        """
+        self._runner.caller = task_id
+        task = self._definition.build(task_id)
+        if not isinstance(task, Task):
+            raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
+        framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
+        task.init(framework)
+        replica = Replica(task_id, task, framework, framework.close_init())
+        replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
+        replica.unprotected = Unprotected(task_id, task, saves=not replica.has_only_arrays, protected=replica.arrays)
+        snapshots.declare(replica)
+        self._runner.caller = None
+        return replica
+
+    def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:
+        """Let every task that this rank runs compose the epoch (`taskgraph._native.repeats.compose`)."""
+        return compose(self._runner, epoch, self._tasks, self._contexts, way)
+
+    def check_changed_tasks(self) -> None:
+        """Check each task whose `bindings` have changed: it must not need state that a failure would destroy.
+
+        Raises
+        ------
+        UsageError
+            A task needs such state.
+        """
+        at = first_changed(self.bindings)
+        while at >= 0:
+            replica = self.primaries[at]
+            self._runner.caller = replica.id
+            replica.names.settle(self._runner.entered)
+            if replica.unprotected is not None:
+                replica.unprotected.check(replica.calls.methods)
+                replica.unprotected = None
+            self._runner.caller = None
+            if not replica.arrays:
+                self.bindings[at] = None
+            at = first_changed(self.bindings, at + 1)
+        if self._generators is not None:
+            self._generators.warn_if_used()
+            self._generators = None
+
+    def explained(self, error: BaseException) -> BaseException:
+        """Return an error of user code, or one that explains it if an attribute is missing because of a failure."""
+        if isinstance(error, AttributeError):
+            for replica in self:
+                why = replica.names.explain(str(error.name), replica.since) if error.obj is replica.task else None
+                if why is not None:
+                    explained = UsageError(why)
+                    explained.__cause__ = error
+                    return explained
+        return error
+
+    def parts(self, task: TaskId) -> list[Any]:
+        """Return the state of a task as the parts of a snapshot (`Replica.parts`)."""
+        replica = self._all[task]
+        if replica.has_only_arrays:
+            return [*replica.arrays, replica.calls.save()]
+        self._runner.caller = task
+        parts = replica.parts()
+        self._runner.caller = None
+        return parts
+
+    def shutdown(self, status: int) -> None:
+        """Handle a task's request to end the job."""
+        if isinstance(status, bool) or not isinstance(status, int) or not 0 <= status <= 255:
+            raise UsageError(f"shutdown: status={status!r} is not an integer from 0 to 255")
+        if not self.may_ask:
+            raise UsageError(
+                f"shutdown({status}) was called after the last epoch, when the exit status of the job is decided: "
+                "raise SystemExit(status) instead"
+            )
+        self.asked = max(self.asked, status)
+
+    def _on_commit(
+        self,
+        calls: CommitCalls,
+        epoch: Epoch,
+        function: Callable[..., object],
+        arguments: tuple[Any, ...],
+        keywords: Mapping[str, Any],
+    ) -> None:
+        calls.add(epoch, function, arguments, keywords)
+        self._with_calls.add(calls)
+        self.has_calls = True
+
+    def forget_calls(self, task: TaskId, calls_done: int) -> None:
+        """Drop the calls numbered below `calls_done`, which another host has made, if this rank runs the task."""
+        if task in self._all and self._all[task].context is not None:
+            self._all[task].calls.forget(calls_done)
+            self._note_if_done(self._all[task].calls)
+
+    def _note_if_done(self, calls: CommitCalls) -> None:
+        if not calls:
+            self._with_calls.discard(calls)
+            self.has_calls = bool(self._with_calls)
+
+    def committed(self, task: TaskId, start: Epoch, stop: Epoch, snapshots: RestoreSource) -> None:
+        """Call ``committed`` of a task for the epochs from `start` up to, but not including, `stop`.
+
+        In each epoch the task's `on_commit` calls are made first. Raises EpochAborted like `RestoreSource.note_calls`.
+        """
+        replica = self._all[task]
+        if not replica.overrides_committed and not replica.calls:
+            return
+        for epoch in range(start, stop):
+            while replica.calls.is_due(epoch):
+                with _read_only(replica.arrays):
+                    made = self._call(replica, replica.calls.make)
+                snapshots.note_calls(task, made)
+            if replica.overrides_committed:
+                self._call(replica, partial(replica.task.committed, epoch))
+        self._note_if_done(replica.calls)
+
+    def exit(self, tasks: Iterable[TaskId]) -> None:
+        """Call ``exit`` of tasks, as the job is over."""
+        for task in tasks:
+            self._call(self._all[task], self._all[task].task.exit)
+
+    def _call(self, replica: Replica, call: Callable[[], _Answer]) -> _Answer:
+        """Call user code between two epochs or after the last one, when it may not call `on_commit`."""
+        self._runner.caller = replica.id
+        replica.calls.is_open = False
+        answer = call()
+        replica.calls.is_open = True
+        self._runner.caller = None
+        return answer

@@ -1,0 +1,92 @@
+"""Refuse a large state whose snapshots would not fit into a host. The kernel would kill a rank for them instead."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.snapshots.slot_file import free_bytes
+from taskgraph.spelling import size
+from taskgraph.system.files import write_atomically
+from taskgraph.system.memory import available_memory
+
+_ELSE = (
+    "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or leave out what the program can make "
+    "again (tg.scratch)"
+)
+
+
+def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:
+    """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit.
+
+    Claims that are not certain have a sum of their own, so that they take no room from the certain ones.
+    """
+    used = _used(directory)
+    claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)
+    if lack := _lack(directory, sum(claims), used, used + available_memory()):
+        raise _refusal(task, nbytes, copies, claims, lack)
+
+
+def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: int) -> None:
+    """Do the same for two snapshots, before a checkpoint is read. The variables will need `unmade` more bytes.
+
+    Other tasks may be reading theirs already, so the most memory that any of them has found counts.
+    """
+    used = _used(directory)
+    memory = max(_share(directory, "found", task, used + available_memory()))
+    memory -= sum(_share(directory, "unmade", task, unmade))
+    claims = _share(directory, "claim", task, 2 * nbytes)
+    if lack := _lack(directory, sum(claims), used, memory):
+        raise _refusal(task, nbytes, 2, claims, lack)
+
+
+def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
+    """Raise `UsageError` unless a slot fits. `used` of its bytes are there already."""
+    if lack := _lack(directory, nbytes, used, used + available_memory()):
+        raise UsageError(f"each of the two or three snapshots of task {task} needs {size(nbytes)}, but {lack}")
+
+
+def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
+    others = f", and {size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
+    return UsageError(
+        f"the state of task {task} has {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
+        f"snapshots of it{others}, but {lack}"
+    )
+
+
+def _share(directory: Path, name: str, task: TaskId, number: int) -> list[int]:
+    """Give the other tasks of the host a number. Return those of all that have done so."""
+    write_atomically(directory / f"{name}-{task}", str(number))
+    return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]
+
+
+def _used(directory: Path) -> int:
+    return sum(512 * path.stat().st_blocks for path in directory.glob("slots-*"))
+
+
+def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
+    """Say what is too small, and what to do. Empty: it fits. `memory` includes the `used` bytes."""
+    if nbytes > (room := used + free_bytes(directory)):
+        total = shutil.disk_usage(directory).total
+        return (
+            f"{_mount_of(directory)} has room for {size(max(room, 0))} of its {size(total)}: "
+            f"enlarge it (docker run --shm-size, mount -o remount,size=), {_ELSE}"
+        )
+    if _is_in_memory(directory) and nbytes > memory:
+        return (
+            f"only {size(max(memory, 0))} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
+            f"container), {_ELSE}"
+        )
+    return ""
+
+
+def _mount_of(directory: Path) -> Path:
+    return next(path for path in (directory, *directory.parents) if os.path.ismount(path))
+
+
+def _is_in_memory(directory: Path) -> bool:
+    mounts = (line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines())
+    return {place: kind for _, place, kind, *_ in mounts}.get(str(_mount_of(directory.resolve()))) in ("tmpfs", "ramfs")

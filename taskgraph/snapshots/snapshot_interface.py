@@ -1,0 +1,153 @@
+"""The interface through which a worker uses the snapshots of its host."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sized
+from typing import Any, Protocol
+
+from taskgraph._native.committer import Committer
+from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.protocol import messages as do
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.history import History
+from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.snapshots.copies import ArrivedCopy
+from taskgraph.snapshots.notes import END_BITS
+from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.system.transport import Transport
+
+
+class SnapshotStore(Protocol):
+    """The complete snapshots in the shared memory of the host, and the record of commits."""
+
+    def admits(self, generation: Generation) -> bool:
+        """Return True if a generation may still change anything on this host."""
+
+    def held(self) -> Collection[SnapshotId]:
+        """Return the complete snapshots of the host."""
+
+    def held_of(self, task: TaskId) -> Collection[SnapshotId]:
+        """Return the complete snapshots of a task on this host, without requested exit statuses."""
+
+    def declare(self, replica: Replica) -> None:
+        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+
+    def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
+        """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
+
+    def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
+        """Return the object that commits epochs on the fast path; None: the member commits every epoch."""
+
+    def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
+        """Return the writers that repeat the snapshots of tasks, or None if one of them has no snapshot to repeat."""
+
+    def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
+        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one."""
+
+    def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
+        """Restore a task from a slot. Return the epoch up to which ``committed`` had been called.
+
+        Raises
+        ------
+        EpochAborted
+            The slot was freed because the generation is over.
+        """
+
+    def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
+        """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called.
+
+        Raises
+        ------
+        CheckpointError
+            The checkpoint cannot be read.
+        UsageError
+            The task protects other state than the checkpoint contains.
+        """
+
+    def note_calls(self, task: TaskId, calls_done: int) -> None:
+        """Record that the `on_commit` calls of a task numbered below `calls_done` have been made.
+
+        Raises
+        ------
+        EpochAborted
+            The generation is over, so that this rank may make no further call.
+        """
+
+    def adopt(self, generation: Generation, history: History) -> None:
+        """Enter a generation, and free the snapshots that are invalid in its history."""
+
+    def record(self, commit_point: CommitPoint) -> None:
+        """Record a commit, and free the snapshots below its safe boundary."""
+
+    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
+        """Return the frames of a copy: its header, and the blocks that the receiver lacks. None: it was freed."""
+
+    def store(self, copy: ArrivedCopy) -> bool:
+        """Write a copy that has arrived into a slot of this rank. Return False if it could not be completed."""
+
+    def mark_over(self, generation: Generation, status: int) -> None:
+        """Record that the job is over."""
+
+
+class NoSnapshots:
+    """The `SnapshotStore` of a job in one process: it takes no snapshots, as they would be lost with the process."""
+
+    def admits(self, generation: Generation) -> bool:
+        """Return True."""
+        return True
+
+    def held(self) -> Collection[SnapshotId]:
+        """Return nothing."""
+        return ()
+
+    def held_of(self, task: TaskId) -> Collection[SnapshotId]:
+        """Return nothing."""
+        return ()
+
+    def declare(self, replica: Replica) -> None:
+        """Check that the task's state can be saved, so that the program also works in a job of several processes."""
+        replica.parts()
+
+    def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
+        """Do nothing."""
+
+    def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
+        """Return an object that only counts epochs, if there is one rank."""
+        return Committer(None, None, None, queue, END_BITS) if transport is None else None
+
+    def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
+        """Return nothing."""
+        return []
+
+    def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
+        """Return nothing."""
+        return {}
+
+    def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
+        """Never called: there are no snapshots."""
+        raise AssertionError(snapshot)
+
+    def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
+        """Never called: there are no checkpoints."""
+        raise AssertionError(checkpoint)
+
+    def note_calls(self, task: TaskId, calls_done: int) -> None:
+        """Do nothing: the record would be lost with the process."""
+
+    def adopt(self, generation: Generation, history: History) -> None:
+        """Do nothing."""
+
+    def record(self, commit_point: CommitPoint) -> None:
+        """Do nothing."""
+
+    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
+        """Never called: all ranks share one host."""
+        raise AssertionError(action)
+
+    def store(self, copy: ArrivedCopy) -> bool:
+        """Never called: no copies are sent."""
+        raise AssertionError(copy)
+
+    def mark_over(self, generation: Generation, status: int) -> None:
+        """Do nothing."""

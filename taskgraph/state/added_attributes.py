@@ -1,0 +1,49 @@
+"""Keep the data that a program has added to a logger or a thread. A restarted function makes the rest of them again."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from taskgraph.state.attributes import named
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.origin import is_of_program, runs_program
+
+_STANDARD = frozenset({*vars(logging.Logger("")), *vars(threading.Thread(name="standard"))})
+_DATA = int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray, np.generic
+
+
+def added_to(value: object) -> dict[str, object]:
+    """Return the added attributes. A thread that may change them right now has none, nor has a class of a library."""
+    cls = type(value)
+    is_known = cls in (logging.Logger, logging.RootLogger, threading.Thread) or is_of_program(cls.__module__)
+    if not is_known or (isinstance(value, threading.Thread) and value.is_alive() and runs_program(value)):
+        return {}
+    return {name: one for name, one in vars(value).items() if name not in _STANDARD and isinstance(one, _DATA)}
+
+
+def set_added(value: object, attributes: Mapping[str, object]) -> None:
+    """Replace the added attributes."""
+    for name in added_to(value).keys() - attributes.keys():
+        del vars(value)[name]
+    vars(value).update(attributes)
+
+
+class _WithAdded(Kind):
+    """A logger or a thread."""
+
+    def parts(self, value: Any) -> Parts:
+        return named(added_to(value))
+
+    def content(self, value: Any) -> Any:
+        return added_to(value) or None
+
+    def fill(self, value: Any, content: Any) -> None:
+        set_added(value, content)
+
+
+WITH_ADDED = _WithAdded()

@@ -1,0 +1,156 @@
+"""Read and set the attributes of an object without the hooks of its class."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import sys
+import types
+import weakref
+from collections.abc import Iterable, Mapping
+from operator import itemgetter
+from typing import Any
+
+import numpy as np
+
+from taskgraph._native.objects import PerType
+from taskgraph.state.kind import Parts
+from taskgraph.state.origin import is_of_program
+
+ATOMS = (
+    int, float, complex, str, bytes, bool, type(None), type(Ellipsis), np.generic, np.dtype, range, slice, type,
+    types.ModuleType, types.CodeType, types.FrameType, property,
+)  # fmt: skip
+"""Types of objects that never change, or that belong to the program and not to its state."""
+
+
+def named(attributes: Mapping[str, object]) -> Parts:
+    """Return attributes as parts."""
+    return zip(map(".{}".format, attributes), attributes.values(), strict=True)
+
+
+def attributes_of(value: object) -> dict[str, object]:
+    """Return the attributes of an object itself, including those in slots."""
+    try:
+        found = dict(object.__getattribute__(value, "__dict__"))  # as `dict_of`, without another call
+    except AttributeError:
+        found = {}
+    for name in slots_of(type(value)):
+        try:
+            found[name] = object.__getattribute__(value, name)
+        except AttributeError:  # it was never assigned
+            continue
+    return found
+
+
+def dict_of(value: object) -> dict[str, object]:
+    """Return the `__dict__` of an object without a call of its `__getattr__`, which may need other attributes."""
+    try:
+        found: dict[str, object] = object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return {}
+    return found
+
+
+@PerType
+def slots_of(cls: type) -> list[str]:
+    """Return the names of the slots that objects of a type have."""
+    found = []
+    for base in cls.__mro__:
+        slots = base.__dict__.get("__slots__", ())
+        for name in (slots,) if isinstance(slots, str) else slots:
+            mangled = f"_{base.__name__.lstrip('_')}{name}" if name[:2] == "__" and name[-2:] != "__" else name
+            is_field = isinstance(getattr(cls, mangled, None), _FIELDS)  # no subclass overrides it
+            if is_field and name not in ("__dict__", "__weakref__"):
+                found.append(mangled)
+    return found
+
+
+def array_attributes(array: Any) -> dict[str, object]:
+    """Return the attributes of an array, which only subclasses have."""
+    if type(array) is np.ndarray or isinstance(array, np.memmap):
+        return {}  # those of the latter belong to the file
+    if isinstance(array, np.ma.MaskedArray):
+        return {name: getattr(array, name) for name in ("_mask", "_fill_value", "_hardmask")}
+    return attributes_of(array)
+
+
+def lasting_attributes(value: object) -> dict[str, object]:
+    """Return the attributes of an object, without what it computes once when it is read.
+
+    These are the results of a `cached_property`, and of libraries caches, and private numbers and text. A sparse matrix
+    notes in this way whether it is sorted.
+    """
+    is_of_user = is_of_program(type(value).__module__)
+    return {
+        name: one
+        for name, one in attributes_of(value).items()
+        if not isinstance(getattr(type(value), name, None), functools.cached_property)
+        and (is_of_user or not ("cache" in name or (name[0] == "_" and issubclass(type(one), ATOMS))))
+    }
+
+
+def attributes_without_caches(value: object) -> dict[str, object]:
+    """Return the attributes of an object, without caches that a library may leave out of its pickles."""
+    cls, attributes = type(value), attributes_of(value)
+    if cls.__getstate__ is object.__getstate__ or is_of_program(cls.__module__):
+        return attributes
+    return {name: one for name, one in attributes.items() if "cache" not in name}
+
+
+def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping[str, object]) -> None:
+    """Give an object these attributes, in this order, without a call of its descriptors or its `__setattr__`."""
+    cls, own = type(value), dict_of(value)
+    fixed = {name for name in {**old, **attributes} if isinstance(getattr(cls, name, None), _FIELDS)}
+    for name in fixed:
+        if name in attributes:
+            object.__setattr__(value, name, attributes[name])
+        elif name in old:
+            object.__delattr__(value, name)
+    own.clear()
+    own.update((name, one) for name, one in attributes.items() if name not in fixed)
+
+
+_FIELDS = types.MemberDescriptorType, types.GetSetDescriptorType
+"""Attributes that lie in the object itself, and not in its `__dict__`."""
+
+
+def class_data(cls: type) -> dict[str, object]:
+    """Return the attributes of a class itself, without methods and other descriptors."""
+    if isinstance(cls, enum.EnumMeta):
+        return {}  # its members cannot be assigned
+    return {
+        name: value
+        for name, value in sorted(vars(cls).items(), key=itemgetter(0))  # a loop may delete one and add it again
+        if name[:2] != "__" and name[:5] != "_abc_" and not hasattr(type(value), "__get__")
+    }
+
+
+def has_attributes(value: object) -> bool:
+    """Return whether a number or text is of a class of the program whose objects have attributes."""
+    cls = type(value)
+    return cls.__dictoffset__ != 0 and isinstance(value, int | float | complex | str) and is_of_program(cls.__module__)
+
+
+def is_found_by_name(value: Any) -> bool:
+    """Return whether a value is a module that can be imported. The variables of another one belong to the object."""
+    return issubclass(type(value), types.ModuleType) and sys.modules.get(value.__name__) is value
+
+
+def is_dead_proxy(value: object) -> bool:
+    """Return whether a value is a `weakref.proxy` whose target has ended. Even `isinstance` raises for it."""
+    try:
+        return type(value) in weakref.ProxyTypes and value.__class__ is None
+    except ReferenceError:
+        return True
+
+
+def defines(cls: type, names: Iterable[str]) -> bool:
+    """Return whether the program itself, and no library, defines one of these methods of a class."""
+    owners = (next((base for base in cls.__mro__ if name in vars(base)), object) for name in names)
+    return any(is_of_program(owner.__module__) for owner in owners)
+
+
+def builtin_type(cls: type) -> Any:
+    """Return the type whose `__new__` in C makes the objects of a class."""
+    return next(base for base in cls.__mro__ if isinstance(vars(base).get("__new__"), types.BuiltinFunctionType))

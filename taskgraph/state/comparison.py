@@ -1,0 +1,43 @@
+"""Compare what an object contains with what it contained before."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.kind import Checked
+
+
+def is_same(one: Any, other: Any, levels: int) -> bool:
+    """Return whether two contents consist of the same objects, given how many levels of containers are made anew."""
+    if one is other:
+        return True
+    if type(one) is not type(other):
+        return False
+    if type(one) in (bool, int, str, bytes):
+        return bool(one == other)
+    if type(one) is float:
+        return bool(one.hex() == other.hex() != "nan")  # -0.0 equals 0.0, and a NaN is known by its identity
+    if not levels:
+        return False
+    if isinstance(one, Checked):
+        return bool(one.checksum == other.checksum)
+    if isinstance(one, np.ndarray):
+        return _has_same_data(one, other)
+    if isinstance(one, dict):
+        return list(one) == list(other) and all(is_same(one[name], other[name], levels - 1) for name in one)
+    if isinstance(one, list | tuple):
+        return len(one) == len(other) and all(is_same(*pair, levels - 1) for pair in zip(one, other, strict=True))
+    arrays = adapter_of(type(one)).arrays
+    return arrays is not None and all(_has_same_data(*pair) for pair in zip(arrays(one), arrays(other), strict=True))
+
+
+def _has_same_data(one: Any, other: Any) -> bool:
+    if one.dtype != other.dtype or one.shape != other.shape:
+        return False
+    if one.dtype.hasobject:
+        return all(left is right for left, right in zip(np.asarray(one).flat, np.asarray(other).flat, strict=True))
+    first, second = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (one, other))
+    return bool(np.array_equal(first, second))

@@ -1,0 +1,369 @@
+"""Analyze the bytecode of a function that contains a loop.
+
+The state of a loop consists of the local variables that may be read later. A file that only the code before the loop
+reads is a local variable too, but need not be kept.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+from types import CodeType
+
+from taskgraph.tasks.bytecode import instructions_of
+
+_ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
+SEE_ALL = frozenset({"locals", "vars", "dir", "eval", "exec"})
+"""Names of functions that see all local variables of their caller."""
+_OF_MODULE = ("LOAD_NAME", "STORE_NAME", "DELETE_NAME")
+_ALWAYS_JUMP = ("JUMP_FORWARD", "JUMP_BACKWARD")
+
+
+@lru_cache(256)
+def live_after(code: CodeType, offset: int) -> frozenset[str]:
+    """Return the variables that may be read after an instruction before they are assigned again.
+
+    Parameters
+    ----------
+    code
+        The code of the function.
+    offset
+        The offset of the current instruction, `frame.f_lasti`.
+    """
+    instructions, follow = _flow(code)
+    if _sees_all(instructions):
+        own = code.co_varnames + code.co_cellvars + code.co_freevars
+        return frozenset(own if code.co_flags & inspect.CO_OPTIMIZED else code.co_names)
+    reads, writes = zip(*map(_accesses, instructions), strict=True)
+    live: list[frozenset[str]] = [frozenset()] * len(instructions)
+    changed = True
+    while changed:
+        changed = False
+        for at in reversed(range(len(instructions))):
+            found = reads[at] | (frozenset().union(*(live[other] for other in follow[at])) - writes[at])
+            if found != live[at]:
+                live[at], changed = found, True
+    here = max(at for at, instruction in enumerate(instructions) if instruction.offset <= offset)
+    return frozenset().union(*(live[other] for other in follow[here]))
+
+
+def _sees_all(instructions: list[dis.Instruction]) -> bool:
+    """Return whether a function may read its variables by their names."""
+    return any(
+        (one.opname == "LOAD_GLOBAL" and one.argval in SEE_ALL)
+        or (one.opname == "LOAD_NAME" and one.argval in (*SEE_ALL, "globals"))
+        for one in instructions
+    )
+
+
+@lru_cache(256)
+def rebound_after(code: CodeType, offset: int) -> frozenset[str]:
+    """Return the variables that inner functions see and that may be assigned after an instruction."""
+    return assigned_after(code, offset).intersection(code.co_cellvars + code.co_freevars)
+
+
+@lru_cache(256)
+def assigned_after(code: CodeType, offset: int) -> frozenset[str]:
+    """Return the variables that may be assigned after an instruction."""
+    instructions, follow = _flow(code)
+    todo = list(follow[_place(code, offset)])
+    seen: set[int] = set()
+    while todo:
+        at = todo.pop()
+        if at not in seen:
+            seen.add(at)
+            todo += follow[at]
+    return frozenset().union(*(_accesses(instructions[at])[1] for at in seen))
+
+
+_RECEIVES = frozenset(
+    {"recv", "Recv", "probe", "Probe", "mprobe", "Mprobe", "wait", "Wait", "waitany", "Waitany", "waitsome", "Waitsome"}
+)
+_LOADS = ("LOAD_", "PUSH_NULL", "KW_NAMES", "PRECALL", "BUILD_TUPLE", "BUILD_LIST", "CACHE", "EXTENDED_ARG", "NOP")
+
+
+@lru_cache(256)
+def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
+    """Return whether the current call receives a value, and a step has done nothing before.
+
+    Parameters
+    ----------
+    loop
+        The offset of the instruction that begins each step.
+    offset
+        The offset of the current instruction.
+    """
+    instructions, _ = _flow(code)
+    start, here = _place(code, loop) + 1, _place(code, offset)
+    if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # the number of the step
+        return False
+    before = instructions[start + 1 : here]
+    if any(one.is_jump_target for one in before):  # an inner loop may have come back here
+        return False
+    called = [one.argval for one in before if _loads_method(one)][-1:]
+    return not _RECEIVES.isdisjoint(called) and all(one.opname.startswith(_LOADS) for one in before)
+
+
+def _loads_method(instruction: dis.Instruction) -> bool:
+    """Return whether an instruction loads an attribute in order to call it."""
+    if sys.version_info >= (3, 12):
+        return instruction.opname == "LOAD_ATTR" and bool((instruction.arg or 0) & 1)
+    return instruction.opname == "LOAD_METHOD"
+
+
+@lru_cache(256)
+def assigned(code: CodeType) -> frozenset[str]:
+    """Return the variables of the functions around it that a function assigns, by ``nonlocal``."""
+    stores = {one.argval for one in instructions_of(code) if one.opname == "STORE_DEREF"}
+    return frozenset(stores.intersection(code.co_freevars))
+
+
+@lru_cache(256)
+def name_of_loop(code: CodeType, offset: int) -> str:
+    """Return a name for the call of ``comm.steps`` that is being made: which one it is in its function."""
+    calls = [
+        instruction.offset
+        for instruction in instructions_of(code)
+        if instruction.opname in ("LOAD_METHOD", "LOAD_ATTR") and instruction.argval == "steps"
+    ]
+    before = sum(call <= offset for call in calls)
+    return f"loop {before} of {len(calls)} in {code.co_qualname}"
+
+
+@lru_cache(256)
+def _flow(code: CodeType) -> tuple[list[dis.Instruction], list[set[int]]]:
+    """Return all instructions, and the places of the possible successors of each, including exception handlers."""
+    instructions = instructions_of(code)
+    place = {instruction.offset: at for at, instruction in enumerate(instructions)}
+    follow: list[set[int]] = [set() for _ in instructions]
+    for at, instruction in enumerate(instructions):
+        name = instruction.opname
+        if name not in _ENDS and not name.startswith(_ALWAYS_JUMP) and at + 1 < len(instructions):
+            follow[at].add(at + 1)
+        if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
+            follow[at].add(place[instruction.argval])
+    for entry in dis._parse_exception_table(code):  # type: ignore[attr-defined]
+        for at, instruction in enumerate(instructions):
+            if entry.start <= instruction.offset < entry.end:
+                follow[at].add(place[entry.target])
+    return instructions, follow
+
+
+def _accesses(instruction: dis.Instruction) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the local variables that an instruction reads, and those that it assigns."""
+    name, value = instruction.opname, instruction.argval
+    if "_FAST" not in name and "_DEREF" not in name and "_CLOSURE" not in name and name not in _OF_MODULE:
+        return frozenset(), frozenset()
+    if name.startswith("STORE"):
+        return frozenset(), frozenset({value})
+    return frozenset({value}), frozenset()
+
+
+def code_within(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of all functions and classes that a function defines."""
+    for one in code.co_consts:
+        if isinstance(one, CodeType):
+            yield one
+            yield from code_within(one)
+
+
+_JOINS = frozenset({"POP_TOP", "NOP", "END_FOR", "EXTENDED_ARG", "CACHE"})
+_SHORT = 8
+
+
+def _goes_on_at(code: CodeType, index: int) -> object:
+    """Return what tells where a program goes on from an instruction, without jumps and the end of the loop itself.
+
+    Compilers copy a short way to a return. The instructions of the copies are equal.
+    """
+    instructions, follow = _flow(code)
+    while instructions[index].opname in _JOINS or instructions[index].opname.startswith(_ALWAYS_JUMP):
+        jumps = instructions[index].opname not in _JOINS
+        index = (
+            next(to for to in follow[index] if instructions[to].offset == instructions[index].argval)
+            if jumps
+            else index + 1
+        )
+    way = [(one.opname, repr(one.argval)) for one in instructions[index : index + _SHORT]]
+    returns = next((last for last, (name, _) in enumerate(way) if name.startswith(("RETURN_", "POP_JUMP"))), None)
+    return index if returns is None or not way[returns][0].startswith("RETURN_") else tuple(way[: returns + 1])
+
+
+def _place(code: CodeType, offset: int) -> int:
+    """Return the place of the instruction at an offset, which may lie in the cache behind it."""
+    instructions, _ = _flow(code)
+    return max(at for at, instruction in enumerate(instructions) if instruction.offset <= offset)
+
+
+def _end(code: CodeType, head: int) -> object:
+    """Return what tells where a program goes on after the last step of a loop."""
+    instructions, _ = _flow(code)
+    return _goes_on_at(code, _place(code, instructions[_place(code, head)].argval))
+
+
+def is_left_as_at_its_end(code: CodeType, head: int, offset: int) -> bool:
+    """Tell whether a loop that is left at `offset` goes on where it does after its last step.
+
+    A `break` does, unless the loop has an `else`. `return` and exceptions do not.
+
+    Parameters
+    ----------
+    code
+        The code of the function.
+    head
+        The offset of the instruction that asks for the next step.
+    offset
+        The offset of the instruction that leaves the loop.
+    """
+    is_closed = _flow(code)[0][_place(code, offset)].opname in ("YIELD_VALUE", "RESUME")  # a generator
+    return not is_closed and _end(code, head) == _goes_on_at(code, _place(code, offset))
+
+
+def is_left_on_purpose(code: CodeType, offset: int) -> bool:
+    """Tell whether a loop that is left at `offset` is left by `break` or `return`, and not by an exception."""
+    return _flow(code)[0][_place(code, offset)].opname == "POP_TOP"
+
+
+@lru_cache(256)
+def last_exit(code: CodeType, head: int) -> int:
+    """Return the last line of a loop from which a step may come to a `break` or `return` that leaves the loop."""
+    if code.co_flags & inspect.CO_GENERATOR:  # its caller may close it
+        return sys.maxsize
+    instructions, follow = _flow(code)
+    first, depths, handlers = _place(code, head), _depths(code), _handlers(code)
+    before: dict[int, list[int]] = {first + 1: []}
+    todo, exits = [first + 1], []
+    while todo:
+        at = todo.pop()
+        if instructions[at].opname.startswith("RETURN_") or depths[at] < depths[first]:
+            exits += before[at]
+            continue
+        for to in follow[at] - {first}:
+            if to not in handlers or handlers[to][0] >= depths[first]:
+                todo += [to] * (to not in before)
+                before.setdefault(to, []).append(at)
+    leading: set[int] = set()
+    while exits:
+        leading.add(at := exits.pop())
+        exits += set(before[at]) - leading
+    places = (instructions[at].positions for at in leading)
+    return max((place.lineno or 0 for place in places if place is not None), default=0)
+
+
+@lru_cache(256)
+def may_be_left_otherwise(code: CodeType, head: int) -> bool:
+    """Tell whether the program may leave a loop, and go on elsewhere than after its last step."""
+    if code.co_flags & inspect.CO_GENERATOR:  # its caller may close it
+        return True
+    instructions, follow = _flow(code)
+    first, end, depths, handlers = _place(code, head), _end(code, head), _depths(code), _handlers(code)
+    todo, seen = [first + 1], {first}
+    while todo:
+        at = todo.pop()
+        if instructions[at].opname.startswith("RETURN_"):
+            return True
+        seen.add(at)
+        for to in follow[at]:
+            kept = handlers[to][0] if to in handlers else depths[to]
+            if kept >= depths[first]:  # the iterator of the loop is still on the stack
+                todo += {to} - seen
+            elif _may_return(code, to) if to in handlers else _goes_on_at(code, to) != end:
+                return True
+    return False
+
+
+@lru_cache(256)
+def may_catch(code: CodeType, offset: int) -> bool:
+    """Tell whether a function may go on after an exception in the call at `offset`."""
+    handlers = _handlers(code)
+    return any(_may_return(code, to) for to in _flow(code)[1][_place(code, offset)] if to in handlers)
+
+
+def _may_return(code: CodeType, start: int) -> bool:
+    """Tell whether a way leads from an instruction to a return, and not only to an exception."""
+    instructions, follow = _flow(code)
+    todo, seen = [start], set[int]()
+    while todo:
+        at = todo.pop()
+        seen.add(at)
+        if instructions[at].opname.startswith("RETURN_"):
+            return True
+        todo += follow[at] - seen
+    return False
+
+
+def _handlers(code: CodeType) -> dict[int, tuple[int, int]]:
+    """Return the places of the exception handlers: how many values an exception leaves on the stack, and adds."""
+    table = dis._parse_exception_table(code)  # type: ignore[attr-defined]
+    return {_place(code, entry.target): (entry.depth, entry.lasti + 1) for entry in table}
+
+
+def _depths(code: CodeType) -> dict[int, int]:
+    """Return how many values are on the stack before each instruction that can be reached."""
+    instructions, follow = _flow(code)
+    depths, handlers, todo = {0: 0}, _handlers(code), [0]
+    while todo:
+        at = todo.pop()
+        one = instructions[at]
+        for to in follow[at] - depths.keys():
+            effect = dis.stack_effect(one.opcode, one.arg, jump=to != at + 1)
+            depths[to] = sum(handlers[to]) if to in handlers else depths[at] + effect
+            todo.append(to)
+    return depths
+
+
+def _is_anonymous(code: CodeType) -> bool:
+    return code.co_name.startswith("<") and code.co_name != "<module>"
+
+
+@lru_cache(256)
+def is_loop(code: CodeType, offset: int) -> bool:
+    """Return whether a ``for`` loop asks for its iterator at `offset`."""
+    if code.co_flags & _ASYNCHRONOUS or _is_anonymous(code):
+        return False
+    here = [one.opname for one in instructions_of(code) if one.offset >= offset and one.opname != "EXTENDED_ARG"]
+    return here[:2] == ["GET_ITER", "FOR_ITER"]
+
+
+@lru_cache(256)
+def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
+    """Return the name of what a ``for`` loop iterates over, or of the function that makes it, in its parts.
+
+    `offset` is that of the instruction which asks for the next item. The result is empty if there is no name.
+    """
+    instructions, _ = _flow(code)
+    at = _place(code, offset)
+    before = next((one.opname for one in reversed(instructions[:at]) if one.opname != "EXTENDED_ARG"), "")
+    if _is_anonymous(code) or before != "GET_ITER" or instructions[at].opname != "FOR_ITER":
+        return ()  # a comprehension
+    depths = _depths(code)
+    first = max(one for one, depth in depths.items() if one < at and depth < depths[at])
+    names: list[str] = []
+    for one in instructions[first:at]:
+        is_name = one.opname.startswith(("LOAD_ATTR", "LOAD_METHOD") if names else "LOAD_")
+        if is_name and isinstance(one.argval, str):
+            names.append(one.argval)
+        elif names or one.opname != "PUSH_NULL":
+            break
+    return tuple(names)
+
+
+@lru_cache(256)
+def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
+    """Return the variables of the ``for`` loops around an instruction."""
+    instructions = instructions_of(code)
+    names: list[str] = []
+    for at, one in enumerate(instructions):
+        if one.opname == "FOR_ITER" and one.offset < offset < one.argval:
+            for target in instructions[at + 1 :]:
+                if target.opname.startswith("STORE_"):
+                    names.append(str(target.argval))
+                elif not target.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
+                    break
+    return tuple(names)
+
+
+_ASYNCHRONOUS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

@@ -1,0 +1,135 @@
+"""Copy the iterators of `itertools` field by field. Since Python 3.14 they have no pickles."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import itertools
+import operator
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from taskgraph.state.cpython.internal import Internal
+
+HAVE_PICKLES = sys.version_info < (3, 14)
+
+_LAYOUTS: dict[str, tuple[str, Callable[[], Any]]] = {
+    "accumulate": ("OOOO-", lambda: itertools.accumulate(range(9), operator.add, initial=1)),
+    "chain": ("OO", lambda: itertools.chain("abc", "defg")),
+    "combinations": ("OaOni", lambda: itertools.combinations("abcde", 2)),
+    "combinations_with_replacement": ("OaOni", lambda: itertools.combinations_with_replacement("abc", 2)),
+    "compress": ("OO", lambda: itertools.compress(range(9), [1, 0, 1] * 3)),
+    "count": ("nOO", lambda: itertools.count(1, 2)),
+    "cycle": ("OOn", lambda: itertools.cycle("abc")),
+    "dropwhile": ("OOn", lambda: itertools.dropwhile(bool, [1, 0, 2, 3, 4, 5])),
+    "filterfalse": ("OO", lambda: itertools.filterfalse(callable, range(9))),
+    "islice": ("Onnnn", lambda: itertools.islice(range(20), 1, 15, 2)),
+    "pairwise": ("OO-", lambda: itertools.pairwise(range(9))),
+    "permutations": ("OaaOni", lambda: itertools.permutations("abcd", 2)),
+    "product": ("OaOi", lambda: itertools.product("abc", "de")),
+    "repeat": ("On", lambda: itertools.repeat("a", 7)),
+    "starmap": ("OO", lambda: itertools.starmap(operator.add, [(1, 2), (3, 4), (5, 6), (7, 8)])),
+    "takewhile": ("OOn", lambda: itertools.takewhile(bool, [1, 2, 3, 4, 0, 5])),
+}
+"""The fields of each type, a word each, and a sample.
+
+O: an object or NULL. n: a number. i: an int of C. a: an array of numbers. -: what any object of the type may have.
+"""
+
+_WORD = ctypes.sizeof(ctypes.c_void_p)
+_NUMBERS: dict[str, Any] = {"n": ctypes.c_ssize_t, "i": ctypes.c_int}
+_resize = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("PyMem_Realloc", ctypes.pythonapi))
+_hold = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+_release = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("Py_DecRef", ctypes.pythonapi))
+
+
+def reduce_iterator(iterator: Any) -> tuple[Any, ...]:
+    """Return how to make an iterator of `itertools` again at its position.
+
+    Raises
+    ------
+    TypeError
+        That is not possible for its type.
+    """
+    name = "count" if isinstance(iterator, itertools.count) else type(iterator).__name__
+    if name not in _LAYOUTS:
+        raise TypeError(f"cannot pickle 'itertools.{name}' object")
+    if failure := _copying(name).failure:
+        raise TypeError(failure)
+    if name == "count":
+        _, (small, *_), large, step = _fields(name, iterator)
+        return type(iterator), (small if large is None else large, step)
+    return iterator_of, _fields(name, iterator)
+
+
+def iterator_of(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
+    """Return a new iterator with the fields that `reduce_iterator` has found."""
+    _copying(name).require()
+    return _made(name, numbers, *objects)
+
+
+@cache
+def _copying(name: str) -> Internal:
+    return Internal(f"copy an itertools.{name}", "use a generator", partial(_copies, name))
+
+
+def _copies(name: str) -> bool:
+    layout, make = _LAYOUTS[name]
+    sample = make()
+    if type(sample).__basicsize__ != object.__basicsize__ + len(layout) * _WORD:
+        return False
+    expected = list(itertools.islice(make(), 9))
+    found = [next(sample)]
+    for _ in range(2):
+        sample = _made(*_fields(name, sample))
+        found.append(next(sample))
+    return [*found, *itertools.islice(_made(*_fields(name, sample)), 6)] == expected
+
+
+def _places(name: str, iterator: object) -> list[tuple[str, int]]:
+    first = id(iterator) + object.__basicsize__
+    return [(kind, first + at * _WORD) for at, kind in enumerate(_LAYOUTS[name][0]) if kind != "-"]
+
+
+def _fields(name: str, iterator: object) -> tuple[Any, ...]:
+    """Return the name, the numbers and the objects. The last number tells which objects are NULL."""
+    places = _places(name, iterator)
+    # No address becomes an object unless the iterator itself names that object.
+    known = {None: None} | {id(one): one for one in gc.get_referents(iterator)}
+    addresses = [ctypes.c_void_p.from_address(place).value for kind, place in places if kind == "O"]
+    objects = [known[address] for address in addresses]
+    numbers: list[Any] = [_NUMBERS[kind].from_address(place).value for kind, place in places if kind in _NUMBERS]
+    arrays = [ctypes.POINTER(ctypes.c_ssize_t).from_address(place) for kind, place in places if kind == "a"]
+    if arrays:  # the indices into the pools of a product, or into one pool of which numbers[0] are chosen
+        lengths = {"product": [len(objects[0] or ())], "permutations": [len(objects[0] or ()), numbers[0]]}
+        numbers += [tuple(one[:n]) for one, n in zip(arrays, lengths.get(name, numbers[:1]), strict=True)]
+    return name, (*numbers, tuple(address is None for address in addresses)), *_own(name, objects)
+
+
+def _made(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
+    made = _LAYOUTS[name][1]()
+    places = _places(name, made)
+    *plain, missing = numbers
+    fields = [one for one in places if one[0] in _NUMBERS] + [one for one in places if one[0] == "a"]
+    for (kind, place), value in zip(fields, plain, strict=True):
+        if kind == "a":
+            pointer = ctypes.c_void_p.from_address(place)
+            address = _resize(pointer.value, len(value) * _WORD)
+            (ctypes.c_ssize_t * len(value)).from_address(address)[:] = value
+            pointer.value = address
+        else:
+            _NUMBERS[kind].from_address(place).value = value
+    pointers = [ctypes.c_void_p.from_address(place) for kind, place in places if kind == "O"]
+    for pointer, value, is_missing in zip(pointers, _own(name, list(objects)), missing, strict=True):
+        if not is_missing:
+            _hold(ctypes.py_object(value))
+        old, pointer.value = pointer.value, None if is_missing else id(value)
+        _release(old)
+    return made
+
+
+def _own(name: str, objects: list[Any]) -> list[Any]:
+    """Return the objects, with a copy of the list to which a `cycle` adds its elements."""
+    return [objects[0], list(objects[1])] if name == "cycle" else objects

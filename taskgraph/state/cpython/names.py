@@ -1,0 +1,115 @@
+"""Read in bytecode which names a function uses, and for what."""
+
+from __future__ import annotations
+
+import dis
+import sys
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import pairwise, takewhile
+from typing import Any
+
+from taskgraph.tasks.bytecode import instructions_of
+
+
+def constants_loaded(code: types.CodeType) -> list[object]:
+    """Return the constants that a function uses. Its docstring is none of them."""
+    return [argument for name, argument in _operations(code) if name == "LOAD_CONST"]
+
+
+def globals_read(code: types.CodeType) -> Iterator[tuple[str, str | None]]:
+    """Yield each global variable that code reads, and the attribute that it reads of it at once, or None."""
+    for (name, variable), (then, attribute) in pairwise(_operations(code)):
+        if name == "LOAD_GLOBAL":
+            yield variable, attribute if then in ("LOAD_ATTR", "LOAD_METHOD") else None
+
+
+def read_by_module(code: types.CodeType) -> set[str]:
+    """Return the variables that the code of a module reads outside of its functions."""
+    return {variable for name, variable in _operations(code) if name == "LOAD_NAME"}
+
+
+def globals_assigned(code: types.CodeType) -> set[str]:
+    """Return the global variables that a function assigns."""
+    operations = _operations(code) if _has(code, "STORE_GLOBAL") else []
+    return {variable for name, variable in operations if name == "STORE_GLOBAL"}
+
+
+def globals_given_attributes(code: types.CodeType) -> set[str]:
+    """Return the global variables of which a function assigns an attribute."""
+    pairs = pairwise(_operations(code) if _has(code, "STORE_ATTR") else [])
+    return {variable for (name, variable), (then, _) in pairs if (name, then) == ("LOAD_GLOBAL", "STORE_ATTR")}
+
+
+def targets_of_import(frame: types.FrameType) -> list[tuple[str, str]]:
+    """Return the pairs of ``name as target`` of the import that a frame executes. `__import__` is not told them."""
+    following = _operations(frame.f_code, after=frame.f_lasti)
+    own = takewhile(lambda one: one[0] in ("IMPORT_FROM", "STORE_NAME", "STORE_GLOBAL"), following)
+    return [(imported, target) for (name, imported), (_, target) in pairwise(own) if name == "IMPORT_FROM"]
+
+
+def may_wait_for_lock(frame: types.FrameType) -> bool:
+    """Return whether a frame enters a ``with``, or calls a method `acquire`."""
+    begun = list(takewhile(lambda one: one.offset <= frame.f_lasti, instructions_of(frame.f_code)))
+    is_acquired = begun[-1].opname.startswith("CALL") and any(one.argval == "acquire" for one in begun[-5:])
+    enters = [(one.opname, one.argrepr) for one in begun[-2:-1]] == [("LOAD_SPECIAL", "__enter__")]  # since 3.14
+    return is_acquired or enters or begun[-1].opname == "BEFORE_WITH"
+
+
+def _has(code: types.CodeType, operation: str) -> bool:
+    """Return whether code has an operation. To decode all instructions is slow."""
+    return dis.opmap[operation] in code.co_code[::2]
+
+
+def _operations(code: types.CodeType, after: int = -1) -> list[tuple[str, Any]]:
+    """Return the name and the argument of each instruction."""
+    following = (one for one in instructions_of(code) if one.offset > after)
+    return [(one.opname, one.argval) for one in following if one.opname != "EXTENDED_ARG"]
+
+
+def objects_loaded(codes: Iterable[types.CodeType], names: Mapping[str, Any]) -> Iterator[object]:
+    """Yield what a function and those within it use of their module, and of other modules, as `np.random.normal`."""
+    shared: dict[str, object] = {}
+    for code in codes:
+        own: dict[str, object] = {}
+        module: object = None
+        value: object = None
+        for name, argument in _operations(code):
+            variables = shared if name.endswith("_DEREF") else own
+            if name == "LOAD_GLOBAL":
+                value = names.get(argument)
+            elif name == "IMPORT_NAME":
+                value = module = sys.modules.get(argument)
+            elif name == "IMPORT_FROM":
+                value = getattr(module, argument, None)
+            elif name in ("LOAD_ATTR", "LOAD_METHOD"):
+                value = getattr(value, argument, None) if isinstance(value, types.ModuleType) else None
+            elif name in ("STORE_FAST", "STORE_DEREF"):
+                variables[argument] = value
+            else:
+                value = variables.get(argument) if name in ("LOAD_FAST", "LOAD_DEREF") else None
+            yield value
+
+
+def changed_outside(code: types.CodeType, function: types.CodeType) -> str | None:
+    """Return a variable outside of a function that its code, or that of a function within it, assigns."""
+    for name, argument in _operations(code):
+        if name == "STORE_GLOBAL" or (name == "STORE_DEREF" and argument in function.co_freevars):
+            return str(argument)
+    return None
+
+
+def changed_argument(code: types.CodeType) -> str | None:
+    """Return an attribute of an argument that a function assigns. An argument that it assigns itself does not count."""
+    instructions = _operations(code)
+    assigned = {argument for name, argument in instructions if name in ("STORE_FAST", "STORE_DEREF")}
+    arguments = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - assigned
+    for (name, argument), (then, attribute), (last, changed) in zip(
+        instructions, instructions[1:], instructions[2:], strict=False
+    ):
+        if name in ("LOAD_FAST", "LOAD_DEREF") and argument in arguments:
+            if then == "STORE_ATTR":
+                return f"{argument}.{attribute}"
+            if then == "COPY" and last == "LOAD_ATTR":  # as in `self.calls += 1`
+                return f"{argument}.{changed}"
+    return None

@@ -1,0 +1,94 @@
+"""Tell by which names code may read and change objects. This is rough, but quick enough for thousands of functions."""
+
+from __future__ import annotations
+
+import dis
+import types
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from taskgraph.state.cpython.flow import code_within
+
+
+class Use(NamedTuple):
+    """What a function does, with the functions within it.
+
+    Attributes
+    ----------
+    names
+        The global variables and the attributes that it uses.
+    imports
+        The modules that it imports.
+    assigned, assigned_globals
+        The attributes, and the global variables, that it assigns or deletes.
+    assigned_elsewhere
+        Those attributes without the ones of `self`.
+    assigns_by_text
+        Whether it may assign attributes whose names it computes.
+    changes_items
+        Whether it may change a container.
+    """
+
+    names: frozenset[str]
+    imports: frozenset[str]
+    assigned: frozenset[str]
+    assigned_globals: frozenset[str]
+    assigned_elsewhere: frozenset[str]
+    assigns_by_text: bool
+    changes_items: bool
+
+
+CHANGING = frozenset({
+    "add", "append", "appendleft", "clear", "discard", "extend", "extendleft", "fill", "insert", "pop", "popitem",
+    "popleft", "remove", "reverse", "rotate", "setdefault", "sort", "subtract", "update", "move_to_end", "heappush",
+    "heappop", "insort", "shuffle", "copyto",
+})  # fmt: skip
+"""Methods and functions that change a container."""
+
+_IN_PLACE = range(13, 26)
+"""With these arguments, ``BINARY_OP`` stands for an operator such as ``+=``."""
+
+
+@lru_cache(20_000)
+def use_of(function: types.CodeType) -> Use:
+    """Return what the code of a function does."""
+    codes = [function, *code_within(function)]
+    names = frozenset(name for code in codes for name in code.co_names)
+    texts = frozenset(one for code in codes for one in code.co_consts if isinstance(one, str) and one.isidentifier())
+    by_text = not names.isdisjoint(("setattr", "delattr", "vars", "__dict__"))
+    stores = list(_find(codes, "STORE_ATTR", "DELETE_ATTR"))
+    set_by_text = texts if by_text else frozenset[str]()
+    return Use(
+        names=names | texts if by_text or "getattr" in names else names,
+        imports=_names(_find(codes, "IMPORT_NAME")),
+        assigned=_names(stores) | set_by_text,
+        assigned_globals=_names(_find(codes, "STORE_GLOBAL", "DELETE_GLOBAL")),
+        assigned_elsewhere=_names(one for one in stores if not one.follows_self) | set_by_text,
+        assigns_by_text=by_text,
+        changes_items=not names.isdisjoint(CHANGING)
+        or any(_find(codes, "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"))
+        or any(one.argument in _IN_PLACE for one in _find(codes, "BINARY_OP")),
+    )
+
+
+class _Instruction(NamedTuple):
+    code: types.CodeType
+    argument: int
+    follows_self: bool
+
+
+def _find(codes: Iterable[types.CodeType], *operations: str) -> Iterator[_Instruction]:
+    """Yield the instructions of some kinds. The module `dis` would decode all others too."""
+    for code in codes:
+        kinds, arguments = code.co_code[::2], code.co_code[1::2]
+        for kind in filter(None, map(dis.opmap.get, operations)):
+            at = 0
+            while (at := kinds.find(kind, at + 1)) > 0:
+                before, high = dis.opname[kinds[at - 1]], arguments[at - 1]
+                is_self = before in ("LOAD_FAST", "LOAD_FAST_BORROW") and high == 0 and code.co_varnames[0] == "self"
+                yield _Instruction(code, arguments[at] + (high << 8) * (before == "EXTENDED_ARG"), is_self)
+
+
+def _names(instructions: Iterable[_Instruction]) -> frozenset[str]:
+    return frozenset(one.code.co_names[one.argument] for one in instructions)

@@ -1,0 +1,162 @@
+"""Compute checksums of all objects that a loop can reach.
+
+A snapshot contains these checksums, and they are compared after a restore. If the snapshot has missed an object, the
+user gets an error with its name, and not a wrong result.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+from collections.abc import Container, Mapping
+from typing import Any
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
+from taskgraph.state.random_state import is_of_process
+from taskgraph.state.views import offset_of
+from taskgraph.state.walk import Rules, reach_outside, walk
+
+Prints = Mapping[str, int]
+"""A checksum for each path."""
+
+_LONG = 64 << 10
+
+
+def fingerprint(
+    roots: Mapping[str, object],
+    leave_out: tuple[type, ...],
+    arrays: Mapping[int, int] | None = None,
+    *,
+    shared: bool = False,
+    known: Container[object] = (),
+    hashed: Container[str] = (),
+) -> dict[str, int]:
+    """Return a checksum of each object that can be reached, without the objects that it refers to.
+
+    Parameters
+    ----------
+    roots
+        Objects by name.
+    leave_out
+        Types of objects to skip.
+    arrays
+        Checksums of arrays, by the id of the array. All other arrays count as 0. None: compute those of all arrays, and
+        of the states of iterators and of the program's own generators of random numbers.
+    shared
+        Whether the objects lie outside of the function (`reach_outside`).
+    known
+        Objects to skip.
+    hashed
+        With `arrays`, long tensors count as 0 too, except for those with these paths.
+    """
+    atoms = {path: value for path, value in roots.items() if issubclass(type(value), ATOMS)}
+    found = {path: checksum(value) for path, value in atoms.items()}
+    objects = reach_outside(roots, leave_out, known=known) if shared else walk(roots, _WITHOUT_CACHES, leave_out)
+    for path, value, kind in objects:
+        if kind is SCRATCH or path.endswith(BASE) or (not shared and adapter_of(type(value)).is_whole):
+            continue
+        if isinstance(value, np.ndarray) and not kind.is_given:
+            content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
+            found[path] = content if value.base is None else content ^ offset_of(value)
+        elif arrays is not None and kind.is_tensor and path not in hashed and _is_costly(value, kind):
+            found[path] = 0
+        elif arrays is not None or not kind.has_hidden_state:
+            found[path] = _checksum_of(value, kind, shared)
+        elif not is_of_process(value):
+            found[path] = checksum(kind.hidden(value))
+        if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
+            found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
+    return found
+
+
+def _is_costly(tensor: Any, kind: Kind) -> bool:
+    size = adapter_of(type(tensor)).size
+    return (size is not None and size(tensor) >= _LONG) or kind.is_on_device(tensor)
+
+
+def checksum_of_content(value: Any, kind: Kind) -> int:
+    """Return a checksum of all that an object contains itself, without the objects that it refers to."""
+    if kind is SCRATCH:
+        return 0
+    if isinstance(value, np.ndarray) and not kind.is_given:
+        return _checksum_of_array(value, False)
+    if kind.has_hidden_state:
+        return 0 if is_of_process(value) else checksum(kind.hidden(value))
+    return checksum(kind.content(value)) if kind is MEMORY else _checksum_of(value, kind, False)
+
+
+_WITHOUT_CACHES = Rules(attributes_without_caches)
+
+
+def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
+    """Return a checksum of an array, without the objects that it refers to: their addresses differ after a restart."""
+    if shared or array.dtype != object:
+        return checksum(array)
+    return checksum(
+        [one if issubclass(type(one), ATOMS) else checksum_of_atoms((one,)) for one in np.asarray(array).flat]
+    )
+
+
+def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
+    """Return a checksum of the numbers and the text among the parts of an object, or of its type."""
+    if kind.is_given:
+        return checksum(type(value).__name__)
+    if kind.is_tensor or (shared and adapter_of(type(value)).digest):
+        return checksum_of_data(value)
+    if kind is OPAQUE:
+        return checksum(kind.content(value))
+    inner = value
+    if kind is OBJECT:
+        inner = lasting_attributes(value) if shared else attributes_without_caches(value)
+    elif kind is REDUCED:  # its attributes may contain caches
+        inner = kind.content(value)
+    if plain := checksum_of_atoms(inner):
+        return plain
+    if kind is OBJECT or kind is REDUCED:
+        parts = (
+            list(inner.values()) if isinstance(inner, dict) else list(inner) if isinstance(inner, tuple) else [inner]
+        )
+    else:
+        parts = [part for _, part in kind.parts(value)]
+    if shared and isinstance(value, set):
+        parts.append(repr(sorted(map(repr, value))))
+    elif shared and not parts:
+        parts.append(repr(kind.content(value)))
+    return checksum([part for part in parts if issubclass(type(part), ATOMS)] or type(value).__name__)
+
+
+def checksum_of_data(value: Any) -> int:
+    """Return a checksum of an array, a tensor or a table."""
+    digest = adapter_of(type(value)).digest
+    return checksum(value) if digest is None else digest(value)
+
+
+def differing(before: Prints, after: Prints) -> list[str]:
+    """Return the paths whose checksums differ."""
+    return [path for path in {**before, **after} if before.get(path) != after.get(path)]
+
+
+def checksum(value: Any) -> int:
+    """Return a checksum of an array, or of the printed form of another object."""
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        lead = repr((value.shape, value.dtype.str)).encode()
+        flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+        return xxhash.xxh3_64_intdigest(lead) ^ (xxhash.xxh3_64_intdigest(flat.data) if flat.size else 0)
+    try:
+        text = repr(value)
+    except ValueError:  # Python refuses to print an integer of more than 4300 digits
+        is_sequence = isinstance(value, list | tuple)
+        text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
+    if "dtype('<" in text:  # a pickle forgets that the native order of bytes was spelled out
+        text = re.sub(r"dtype\('(<[a-z]\d+)'\)", lambda found: repr(np.dtype(found[1])), text)
+    if "<code object " in text:
+        text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
+    return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))

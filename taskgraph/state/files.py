@@ -1,0 +1,230 @@
+"""Keep how far a program has read a file.
+
+A restarted function opens the file again before its loop, and goes on where it was. The file itself is not kept.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import gc
+import io
+import os
+import sqlite3
+import sys
+import threading
+from functools import lru_cache
+from typing import Any
+
+from taskgraph._native.objects import PerType
+from taskgraph.errors import UsageError
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.locks import may_run_program
+
+Place = tuple[int, ...]
+"""The position in a file, and the size of the file. Empty if the file is closed."""
+
+_AHEAD = 1 << 14
+"""More characters than a text file holds decoded, which are at most 8 KiB."""
+
+_POSITION = (1 << 64) - 1
+"""The part of what `tell` returns for a text file that is a position. The rest is the state of the decoder."""
+
+
+STANDARD_STREAMS = {
+    f"{module}.{name}": getattr(sys, name)
+    for module, name in (("sys", name) for one in ("stdin", "stdout", "stderr") for name in (one, f"__{one}__"))
+    if getattr(sys, name) is not None
+}
+"""The streams that each process begins with, by path."""
+
+
+STANDARD_IDS = frozenset(map(id, STANDARD_STREAMS.values()))
+
+is_file = PerType(lambda cls: issubclass(cls, io.IOBase))
+"""Returns whether the objects of a class are files, also in memory."""
+
+
+def is_standard_stream(value: object) -> bool:
+    """Return whether an object is one of these streams."""
+    return id(value) in STANDARD_IDS
+
+
+def is_closed_file(value: object) -> bool:
+    """Return whether an object is a file that was closed. The program may still read its name."""
+    return isinstance(value, io.TextIOWrapper | io.BufferedIOBase | io.FileIO) and value.closed
+
+
+def is_for_reading(value: Any) -> bool:
+    """Return whether an object is a file with a name that was opened only for reading."""
+    if type(value) is io.TextIOWrapper:
+        return _is_stateless(value.encoding) and is_for_reading(value.buffer)
+    name = getattr(value, "name", None) if type(value) is io.BufferedReader else None
+    return isinstance(name, str) and os.path.isfile(name)
+
+
+@lru_cache(100)
+def _is_stateless(encoding: str) -> bool:
+    """Return whether text can be decoded from each character on. Otherwise `tell` may crash, as for ISO 2022."""
+    decoder = codecs.getincrementaldecoder(encoding)()
+    decoder.decode("a".encode(encoding))
+    return decoder.getstate() == (b"", 0)
+
+
+def path_of(database: sqlite3.Connection) -> str:
+    """Return the path of the file of a database, or an empty string."""
+    return str(next(database.execute("PRAGMA database_list"))[2])
+
+
+def place_in(file: Any) -> Place:
+    """Return how far a file was read.
+
+    Raises
+    ------
+    UsageError
+        The position is unknown, or another thread may change it now.
+    """
+    if file.closed:
+        return ()
+    if any(map(may_run_program, threading.enumerate())):
+        raise UsageError(f"another thread runs, which may be reading {file.name}: open the file within each step")
+    return _tell(file), os.fstat(file.fileno()).st_size
+
+
+def seek(file: Any, place: Place) -> None:
+    """Go on in a file where another one was.
+
+    Raises
+    ------
+    UsageError
+        It is not the same file any more.
+    """
+    if not place:
+        file.close()
+        return
+    position, size = place
+    if os.fstat(file.fileno()).st_size != size:
+        raise UsageError(f"{file.name} has changed since the loop read it, so the loop cannot go on reading it")
+    file.seek(position)
+
+
+CSV_READER = type(csv.reader(()))
+_DIALECT = "delimiter", "doublequote", "escapechar", "quotechar", "quoting", "skipinitialspace", "strict"
+
+
+def reduce_reader(reader: Any) -> tuple[Any, ...] | None:
+    """Return how to make a reader of the module `csv` again that the loop has made. None: it is something else."""
+    if type(reader) is not CSV_READER:
+        return None
+    ((_, source),) = READER.parts(reader)
+    return _reads_rows, (source, {name: getattr(reader.dialect, name) for name in _DIALECT})
+
+
+def _reads_rows(source: Any, dialect: dict[str, Any]) -> Any:
+    return csv.reader(source, **dialect)
+
+
+def reduce_file(file: Any) -> tuple[Any, ...] | None:
+    """Return how to open a file again that the loop has opened. None: it is something else."""
+    if not is_for_reading(file):
+        return (_closed, (file.name, isinstance(file, io.TextIOWrapper))) if is_closed_file(file) else None
+    place, form = place_in(file), {}
+    if isinstance(file, io.TextIOWrapper):
+        form = {"encoding": file.encoding, "errors": file.errors}
+        if place:  # a file does not tell whether it leaves "\r" in the text
+            file.seek(0)
+            form["newline"] = "" if "\r" in file.read(_AHEAD) else None
+            file.seek(place[0])
+    return _opened, (os.path.abspath(file.name), "r" if form else "rb", form, place)
+
+
+def _closed(name: object, is_text: bool) -> Any:
+    """Return a file that was opened to be written, and is closed."""
+    file = io.FileIO(os.devnull, "w")
+    file.name = name
+    writer: Any = io.TextIOWrapper(io.BufferedWriter(file)) if is_text else io.BufferedWriter(file)
+    writer.close()
+    return writer
+
+
+def _opened(path: str, mode: str, form: dict[str, Any], place: Place) -> Any:
+    file = open(path, mode, **form)  # noqa: SIM115
+    seek(file, place)
+    return file
+
+
+def _tell(file: Any) -> int:
+    """Return the position in a file, also if `next` has read from it. Then `tell` raises an error.
+
+    So this reads on, where `tell` knows the position, and counts the bytes back from there.
+    """
+    try:
+        return int(file.tell())
+    except OSError:
+        file.flush()  # allows `tell` for what is read from now on
+    text = file.read(_AHEAD) + file.readline()
+    end = file.tell()
+    if end > _POSITION:
+        end = (end & _POSITION) - 1  # the decoder has seen "\r", and waits for "\n"
+    start, before = end - _size(text, file), end
+    while "\r" not in text and start != before:  # each "\r\n" may have become "\n"
+        pairs = os.pread(file.fileno(), end - start, start).count(b"\r\n")
+        start, before = end - _size(text, file) - pairs, start
+    file.seek(start)
+    if file.read(len(text)) != text:
+        raise UsageError(f"the position in {file.name} is unknown after next(), due to its encoding: use readline()")
+    file.seek(start)
+    return int(start)
+
+
+def _size(text: str, file: Any) -> int:
+    """Return the number of bytes of a text in a file, without the mark at the beginning of some encodings."""
+    return len(f".{text}".encode(file.encoding, file.errors)) - len(".".encode(file.encoding))
+
+
+class _FileToRead(Kind):
+    """A file that is only read. Its state is the position."""
+
+    def content(self, value: Any) -> Any:
+        return place_in(value)
+
+    def fill(self, value: Any, content: Any) -> None:
+        seek(value, content)
+
+
+class _MemoryFile(Kind):
+    """A `StringIO` or a `BytesIO`. `sys.stdout` may refer to it too."""
+
+    levels = 1
+    has_attributes = False
+
+    def content(self, value: Any) -> Any:
+        return None if value.closed else (value.getvalue(), value.tell())
+
+    def fill(self, value: Any, content: Any) -> None:
+        value.seek(0)
+        (io.StringIO if isinstance(value, io.StringIO) else io.BytesIO).write(value, content[0])
+        if value.tell() < len(value.getvalue()):
+            value.truncate()
+        value.seek(content[1])
+
+
+class _Reader(Kind):
+    """A reader of the module `csv`. Between two rows it has no state but `line_num`, which begins again."""
+
+    is_fixed = True
+
+    def parts(self, value: Any) -> Parts:
+        return [(".file", one) for one in gc.get_referents(value) if hasattr(type(one), "__next__")]
+
+
+class _Writer(Kind):
+    """A writer of the module `csv`. It has no state of its own."""
+
+    is_fixed = True
+
+    def parts(self, value: Any) -> Parts:
+        return [(".write", one) for one in gc.get_referents(value) if callable(one)]
+
+
+FILE_TO_READ, MEMORY_FILE, READER, WRITER = _FileToRead(), _MemoryFile(), _Reader(), _Writer()

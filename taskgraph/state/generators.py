@@ -1,0 +1,127 @@
+"""Copy a generator, which is a function that has stopped at a ``yield``.
+
+A restored one continues there, with the same variables. So a program may draw its batches from a generator.
+"""
+
+from __future__ import annotations
+
+import types
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from taskgraph.state.cpython.internal import Internal
+from taskgraph.state.kind import Kind, Parts
+
+with suppress(ImportError):  # the build leaves it out if a new Python does not compile it
+    from taskgraph._native import generator_frames
+
+Frame = tuple[tuple[int, int, int], list[int], list[Any], BaseException | None]
+"""The position of a generator, the places without a value, the values, and the exception that it handles."""
+
+Suspended: TypeAlias = "types.GeneratorType[Any, Any, Any]"
+
+
+def _sums(terms: tuple[int, ...]) -> Any:
+    total = 0
+    for term in terms:
+        total += term
+        yield total
+
+
+def _copies() -> bool:
+    from taskgraph._native.generator_frames import frame_of, function_in, set_frame
+
+    original, copy = _sums((1000, 2000, 3000)), _sums(())
+    next(original)
+    set_frame(copy, frame_of(original))
+    return function_in(original) is _sums and list(copy) == [3000, 6000]
+
+
+FRAMES = Internal("copy a generator", "use a list, or an index", _copies)
+
+
+def frame_of(generator: Suspended) -> Frame | None:
+    """Return where a generator has stopped, and its values. None: it has ended."""
+    FRAMES.require()
+    return generator_frames.frame_of(generator)
+
+
+def why_not(generator: Suspended) -> str | None:
+    """Return why a generator cannot be copied now, or None."""
+    if FRAMES.failure:
+        return FRAMES.failure
+    try:
+        frame_of(generator)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+def parts_of(generator: Suspended) -> Iterable[tuple[str, object]]:
+    """Return the position and the values of a generator, each with its addition to the path."""
+    frame = frame_of(generator)
+    if frame is None:
+        return
+    (position, *_), missing, values, _ = frame
+    yield " position", position
+    code = generator.gi_code
+    cells = [name for name in code.co_cellvars if name not in code.co_varnames]
+    names = dict(enumerate([*code.co_varnames, *cells, *code.co_freevars]))
+    for at, value in enumerate(values):
+        if at not in missing:
+            yield f" variable {names.get(at, at)}", value
+
+
+def content_of(generator: Suspended) -> tuple[int, Frame | None]:
+    """Return a checksum of the code of a generator, and where it has stopped."""
+    return zlib.crc32(generator.gi_code.co_code), frame_of(generator)
+
+
+def continue_at(generator: Suspended, content: tuple[int, Frame | None]) -> None:
+    """Let a generator continue where another one of the same function has stopped."""
+    checksum, frame = content
+    if frame is not None and checksum != zlib.crc32(generator.gi_code.co_code):
+        raise ValueError(f"the code of {generator.__qualname__} has changed since the state was saved")
+    FRAMES.require()
+    generator_frames.set_frame(generator, frame)
+
+
+def reduce_generator(generator: Suspended) -> tuple[Any, ...]:
+    """Return how to make a generator again."""
+    content = content_of(generator)
+    if content[1] is None:
+        return _ended, ()
+    return _begin, (generator_frames.function_in(generator),), content, None, None, continue_at
+
+
+def _begin(function: types.FunctionType) -> Any:
+    code = function.__code__
+    named = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
+    return function(*[None] * code.co_argcount, **dict.fromkeys(named))
+
+
+def _ended() -> Iterator[object]:
+    nothing: tuple[object, ...] = ()
+    generator = (one for one in nothing)
+    generator.close()
+    return generator
+
+
+class _Suspended(Kind):
+    """A generator."""
+
+    levels = 3
+
+    def parts(self, value: Any) -> Parts:
+        return parts_of(value)
+
+    def content(self, value: Any) -> Any:
+        return content_of(value)
+
+    def fill(self, value: Any, content: Any) -> None:
+        continue_at(value, content)
+
+
+SUSPENDED = _Suspended()

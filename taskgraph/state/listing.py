@@ -1,0 +1,59 @@
+"""List what belongs to the state of a loop, with the number of bytes, so that a user sees what costs time."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from taskgraph.state.attributes import ATOMS
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import SCRATCH, size_of_data
+from taskgraph.state.views import base_of
+from taskgraph.state.walk import reach
+
+_MOST = 40
+_END_OF_NAME = re.compile(r"[.\[{<]|$")
+
+
+def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str:
+    """Return a line for each object that the variables lead to, the largest first."""
+    sizes = _sizes(variables, leave_out)
+    largest = sorted(sizes.items(), key=lambda one: -one[1])
+    lines = [f"{size:>15,}  {path}" for path, size in largest[:_MOST]]
+    if len(largest) > _MOST:
+        lines.append(f"{sum(size for _, size in largest[_MOST:]):>15,}  {len(largest) - _MOST} others")
+    return "\n".join([f"{'bytes':>15}  object", *lines, f"{sum(sizes.values()):>15,}  all"])
+
+
+def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
+    """Return the bytes of all that each variable leads to. An object counts for the first variable that has it."""
+    found = dict.fromkeys(variables, 0)
+    for path, size in _sizes(variables, leave_out).items():
+        starts = (path[: end.start()] for end in _END_OF_NAME.finditer(path))
+        if (name := next((one for one in starts if one in found), None)) is not None:
+            found[name] += size
+    return found
+
+
+def _sizes(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
+    sizes = {name: sys.getsizeof(value) for name, value in variables.items() if issubclass(type(value), ATOMS)}
+    return sizes | {path: _size(value, kind) for path, value, kind in reach(variables, leave_out)}
+
+
+def _size(value: Any, kind: Kind) -> int:
+    """Return the size of an object without the objects that it refers to."""
+    if kind is SCRATCH:
+        return 0
+    if kind.is_given:
+        return sum(_size(one, its) for _, one, its in reach({"": kind.borrow(value)}))
+    if kind.is_tensor:
+        return size_of_data(value)
+    if isinstance(value, np.ndarray):
+        return 0 if base_of(value) is not None else value.nbytes
+    return sys.getsizeof(value) + sum(
+        sys.getsizeof(part) for _, part in kind.parts(value) if issubclass(type(part), ATOMS)
+    )

@@ -1,0 +1,38 @@
+"""What the state of a loop refers to without saving it."""
+
+from __future__ import annotations
+
+import builtins
+import math
+from typing import Any
+
+import numpy as np
+
+from taskgraph.config import Inputs
+from taskgraph.state.files import STANDARD_STREAMS
+from taskgraph.state.random_state import of_process
+
+_CONSTANTS: dict[str, object] = {"np.nan": np.nan, "math.nan": math.nan, "vars(builtins)": vars(builtins)}
+"""Objects that a program may compare by ``is``."""
+
+
+class Outside:
+    """The objects that each process has by itself, and what the program does with them.
+
+    Attributes
+    ----------
+    objects
+        The objects, by path.
+    constants
+        The path of each global number that the program uses and that is not saved, and the number as a string.
+    cached
+        The functions with a `functools.cache` that are no variables of the state, by path.
+    unlocks_arrays
+        Whether the program may make arrays writable.
+    """
+
+    def __init__(self, *, unlocks_arrays: bool = False) -> None:
+        self.objects = _CONSTANTS | STANDARD_STREAMS | of_process()
+        self.constants: Inputs = ()
+        self.cached: dict[str, Any] = {}
+        self.unlocks_arrays = unlocks_arrays

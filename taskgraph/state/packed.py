@@ -1,0 +1,113 @@
+"""Keep large arrays and byte strings out of a pickle, so that a snapshot stores only the blocks that have changed."""
+
+from __future__ import annotations
+
+import collections
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.state.views import address_of, base_of, memory_of
+from taskgraph.tasks.device_memory import DeviceMemory
+from taskgraph.tasks.framework import Stored
+
+Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
+
+LARGE = 4096
+"""From this number of bytes on, a value is stored apart from the pickle."""
+
+
+class Packed(NamedTuple):
+    """A pickled value.
+
+    Attributes
+    ----------
+    pickled
+        The pickle. It refers to large values by their index.
+    large
+        These values. They are not copied: the arrays are those of the program.
+    table
+        What other programs can read of the value (`taskgraph.state.table`), or nothing.
+    """
+
+    pickled: bytes = b""
+    large: tuple[Large, ...] = ()
+    table: bytes = b""
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the pickle and of the large values."""
+        return len(self.pickled) + sum(len(one) if isinstance(one, bytes) else one.nbytes for one in self.large)
+
+    def frozen(self, copy: Callable[[list[Any]], list[NDArray[Any]] | None] | None = None) -> Packed:
+        """Return a copy that stays the same when the program changes its arrays. `copy` may copy all of them."""
+        arrays = [one for one in self.large if not isinstance(one, bytes)]
+        copies = iter((copy and copy(arrays)) or [one.copy(order="K") for one in arrays])
+        return self._replace(large=tuple(one if isinstance(one, bytes) else next(copies) for one in self.large))
+
+
+class ArrayContent(NamedTuple):
+    """Stands for an array whose reader copies it at once. So it is read as a view of the snapshot."""
+
+    array: NDArray[Any] | DeviceMemory
+
+
+def is_large(value: object) -> bool:
+    """Return whether a value is stored apart."""
+    if type(value) is bytes:
+        return len(value) >= LARGE
+    if type(value) is not np.ndarray or value.nbytes < LARGE or value.dtype.hasobject:
+        return False
+    return (value.flags.c_contiguous or value.flags.f_contiguous) and (
+        value.base is None or base_of(value) is memory_of(value) is None
+    )
+
+
+class Places:
+    """Gives each large value the position in a snapshot that it had in the snapshot before.
+
+    A snapshot is compared with the one before position by position. Without this, a new value would move all that
+    follow it, and they would be stored and sent again.
+    """
+
+    def __init__(self) -> None:
+        self._before: list[tuple[int, int]] = []
+
+    def parts(self, packed: Packed) -> list[Large]:
+        """Return the parts of a snapshot. `from_parts` reverses this."""
+        memory = [_memory(one) for one in packed.large]
+        left = {one: at for at, one in enumerate(self._before)}
+        places = [left.pop(one, -1) for one in memory]
+        by_size: dict[int, list[int]] = collections.defaultdict(list)
+        for (_, size), at in reversed(left.items()):
+            by_size[size].append(at)
+        for index, (_, size) in enumerate(memory):  # a new array, in place of an old one of the same size
+            if places[index] < 0 and by_size[size]:
+                places[index] = by_size[size].pop()
+        free = [at for some in by_size.values() for at in some]
+        for index, place in enumerate(places):
+            if place < 0:
+                places[index] = free.pop() if free else len(self._before)
+                self._before += [(0, 0)] * (places[index] == len(self._before))
+        parts: list[Large] = [pickle.dumps(places) + packed.pickled, *[b""] * len(self._before)]
+        for place, one, where in zip(places, packed.large, memory, strict=True):
+            parts[1 + place], self._before[place] = one, where
+        return parts
+
+
+def _memory(value: Large) -> tuple[int, int]:
+    """Return address and size of a value."""
+    if isinstance(value, DeviceMemory):
+        return value.address, value.nbytes
+    return (address_of(value), value.nbytes) if isinstance(value, np.ndarray) else (id(value), len(value))
+
+
+def from_parts(parts: Sequence[Stored]) -> tuple[bytes, list[Stored]]:
+    """Return the pickle in the parts of a snapshot, and the bytes of the large values that it refers to."""
+    stream = io.BytesIO(parts[0])
+    places = pickle.load(stream)
+    return stream.read(), [parts[1 + place] for place in places]

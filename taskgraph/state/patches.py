@@ -1,0 +1,122 @@
+"""The table of all that taskgraph replaces in Python and in libraries, and the only code that replaces it.
+
+Rule 1: what is not in the table cannot be replaced. Adapters add the rows of their libraries.
+Rule 2: each replacement is undone when its time is over, unless the program has replaced the same name again.
+Rule 3: after its time a replacement does what the original does. A module may have kept it.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from functools import partial
+from typing import Any
+
+from taskgraph._native.interpreter import assign_attribute
+from taskgraph.state.origin import REPLACEMENTS, imported
+
+
+class When(Enum):
+    """For how long something is replaced."""
+
+    IMPORT = "Outside of a job"
+    JOB = "During a job"
+    FAILURE = "From a failure to the end of the job"
+    RESTART = "While the code before a loop runs again"
+
+
+_ROWS: dict[When, Iterable[str]] = {
+    When.IMPORT: (
+        "_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate",
+        "numpy.random.bit_generator.randbits",
+    ),
+    When.JOB: (
+        # sandbox.recording
+        "os.stat", "os.lstat", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.unlink", "shutil.rmtree",
+        "os.urandom", "tempfile._get_candidate_names", "numpy.random.bit_generator.randbits",
+        "time.time", "time.strftime", "datetime.datetime.now", "datetime.datetime.utcnow", "datetime.date.today",
+        # sandbox.standard_input, sandbox.executors, sandbox.world
+        "sys.stdin.read", "sys.stdin.readline", "sys.stdin.readlines",
+        "concurrent.futures.ThreadPoolExecutor.submit",
+        "os._Environ.__getitem__", "mpi4py.MPI.Comm", "mpi4py.MPI.File", "mpi4py.MPI.Win",
+        # comm.requests, comm.pkl5, run
+        "mpi4py.MPI.Request", "mpi4py.MPI.Prequest",
+        "mpi4py.util.pkl5.Comm", "mpi4py.util.pkl5.Request", "mpi4py.util.pkl5.Message",
+        "mpi4py.MPI.Finalize", "signal.SIGINT",
+        # process.late_imports, process.libraries.statics, process.exit_handlers, process.process_wide
+        "builtins.__import__", "importlib.import_module", "ctypes.CDLL.__init__", "atexit.register", "os.O_APPEND",
+        "logging.Logger.removeHandler",
+    ),
+    When.FAILURE: ("sys.stdin",),
+    When.RESTART: (
+        # sandbox.kept_files
+        "builtins.open", "io.open", "tarfile.bltn_open", "numpy.lib._datasource._FileOpeners.__getitem__",
+        "os.open", "os.truncate", "os.symlink", "os.link", "os.mkdir", "os.remove", "os.unlink", "os.rename",
+        "os.replace", "shutil.rmtree", "tempfile._rmtree", "sqlite3.connect", "sqlite3.dbapi2.connect",
+    ),
+}  # fmt: skip
+
+Wrap = Callable[[Any], Any]
+"""Returns a replacement, given the original."""
+
+TABLE: dict[When, dict[str, Wrap | None]] = {when: dict.fromkeys(rows) for when, rows in _ROWS.items()}
+"""What is replaced at each time. The row of a library has what makes its replacement."""
+
+_undo: dict[When, dict[object, Callable[[], object]]] = {when: {} for when in When}
+
+
+def add(when: When, row: str, wrap: Wrap) -> None:
+    """Add a function of a library to the table. `apply` replaces it if its module is imported."""
+    TABLE[when][row] = wrap
+
+
+def apply(when: When, functions: Mapping[str, object]) -> None:
+    """Replace functions, given by their rows, and those of libraries. What is replaced already stays."""
+    for row, function in functions.items():
+        wrap(when, row, partial(lambda function, original: function, function))
+    for row, of_library in list(TABLE[when].items()):
+        if of_library is not None:
+            wrap(when, row, of_library)
+
+
+def wrap(when: When, row: str, make: Wrap, name: str | None = None) -> None:
+    """Replace what a row names by something that is made from it. With `name`: this attribute of what it names."""
+    path = row if name is None else f"{row}.{name}"
+    place, _, name = path.rpartition(".")
+    if path in _undo[when] or (owner := imported(place)) is None:
+        return
+    before, new = vars(owner).get(name, _MISSING), make(getattr(owner, name))
+    note(when, row, partial(_restore, owner, name, before, new), path)
+    if isinstance(new, types.FunctionType) and place in sys.modules:
+        REPLACEMENTS.setdefault(new, path)
+    assign_attribute(owner, name, new)
+
+
+def note(when: When, row: str, undo: Callable[[], object], key: object = None) -> None:
+    """Note a change that is no assignment, and how to undo it. `key` tells several changes of one row apart."""
+    assert row in TABLE[when], f"{row} is not in the table"
+    _undo[when].setdefault(row if key is None else key, undo)
+
+
+def is_applied(when: When, path: str) -> bool:
+    """Return whether something is replaced now."""
+    return path in _undo[when]
+
+
+def undo(*times: When) -> None:
+    """Undo the replacements of these times, the last one first."""
+    for when in times:
+        while _undo[when]:
+            _undo[when].popitem()[1]()
+
+
+_MISSING = object()
+
+
+def _restore(owner: object, name: str, before: object, ours: object) -> None:
+    if vars(owner).get(name) is ours and before is _MISSING:
+        delattr(owner, name)
+    elif vars(owner).get(name) is ours:
+        assign_attribute(owner, name, before)

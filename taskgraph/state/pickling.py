@@ -1,0 +1,600 @@
+"""Pickle the state of a loop, and what a task has received.
+
+Objects that a restarted function makes again are pickled as their paths, views of arrays as views, and large arrays are
+kept out of the pickle.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import gc
+import io
+import operator
+import pickle
+import pkgutil
+import sys
+import types
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent import futures
+from contextlib import contextmanager
+from typing import Any
+
+import cloudpickle
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph._native.objects import PerType, SkipsAtoms, checksum_of_atoms
+from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
+from taskgraph.state.attributes import array_attributes
+from taskgraph.state.constants import reduce_constant
+from taskgraph.state.cpython.flow import assigned
+from taskgraph.state.cpython.sets import fill_set, layout_of
+from taskgraph.state.devices import AllocationOf
+from taskgraph.state.dict_views import reduce_dict_view
+from taskgraph.state.entries import LeftOut
+from taskgraph.state.files import CSV_READER, reduce_file, reduce_reader
+from taskgraph.state.generators import reduce_generator
+from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
+from taskgraph.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
+from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
+from taskgraph.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
+from taskgraph.state.walk import TEACH_HOLDER, Unkeepable
+from taskgraph.state.whole import fill_whole, reduce_plain, reduce_whole
+from taskgraph.tasks.device_memory import DeviceMemory
+from taskgraph.tasks.framework import Stored
+from taskgraph.tasks.pickled_names import Unpickler, reduce_ours
+from taskgraph.tasks.pickled_names import find as find_ours
+
+
+class CannotCopy(pickle.PicklingError):
+    """An object cannot be pickled. The message says what to write instead."""
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value that refers to nothing else, such as a received one. `loads` reads it."""
+    stream = io.BytesIO()
+    StatePickler(stream, {}, NO_TASK, None).dump(value)
+    return stream.getvalue()
+
+
+def loads(pickled: bytes) -> Any:
+    """Return the value that `dumps` has pickled."""
+    return StateUnpickler((pickled, ())).load()
+
+
+def pack(value: object) -> Packed:
+    """Pickle a value that refers to nothing else. Its large arrays are not copied."""
+    stream = io.BytesIO()
+    pickler = StatePickler(stream, {}, NO_TASK, [])
+    pickler.dump(value)
+    return Packed(stream.getvalue(), tuple(pickler.large or ()))
+
+
+def unpack_copy(packed: Packed) -> Any:
+    """Return a copy of the value that `pack` has just pickled."""
+    return StateUnpickler(packed.frozen()).load()
+
+
+def unpack(parts: Sequence[Stored]) -> Any:
+    """Return the value that `pack` has pickled, from the parts of a snapshot (`Places`)."""
+    return StateUnpickler(from_parts(parts)).load()
+
+
+NO_TASK = object()
+"""Takes the place of the task where there is none."""
+
+_DEPTH = 10_000
+_CONTAINERS = (list, tuple, dict)
+_MOST_NESTED = 100
+_LIST_ITERATORS: tuple[type, ...] = (type(iter([])), type(reversed([])))
+_REPLACED = frozenset({set, frozenset, ArrayContent, np.ndarray, *_LIST_ITERATORS})
+
+
+@contextmanager
+def _deep_recursion() -> Iterator[None]:
+    """Allow longer chains of objects than Python does by default. They need up to 3 MB of the stack."""
+    before = sys.getrecursionlimit()
+    sys.setrecursionlimit(max(before, _DEPTH))
+    try:
+        yield
+    finally:
+        sys.setrecursionlimit(before)
+
+
+class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles objects that the restored function also has as their paths, and views as views.
+
+    Appends large values to `large`, unless that is None. `memory` contains the arrays and tensors that the function has
+    too. New ones may share their memory. `around` names the variables that functions may share with a running one, by
+    the code of the function, and tells whether they may be assigned again. `is_deep` says that long chains of objects
+    need a deeper recursion than Python allows. Then some objects are made first, and filled later. `is_state`
+    says that the value is the state of a loop, and no result or message. If `left_out` is a dictionary, it takes the
+    scratch objects that have no pickle, by id.
+    """
+
+    def __init__(
+        self,
+        stream: io.BytesIO,
+        paths: Mapping[int, str],
+        task: object,
+        large: list[Large] | None,
+        memory: Sequence[object] = (),
+        *,
+        is_state: bool = False,
+        is_deep: bool = False,
+    ) -> None:
+        super().__init__(stream, protocol=5)
+        self._is_state, self._is_deep = is_state, is_deep
+        self._nested = 0
+        self._later: list[tuple[object, object]] = []
+        self._memory = [make(memory) for make in libraries.shared_memory]
+        self._scratch: set[int] = set()
+        self.left_out: dict[int, object] | None = None
+        self.paths, self.replaced = paths, _REPLACED
+        self.watched = {id(task), id(find_ours), *SCRATCH_OBJECTS}
+        self._task = task
+        self.large = large
+        self.types: set[type] = set()
+        self.weak: list[weakref.ref[Any]] = []
+        self._containers: dict[int, object] = {}
+        self._indices: dict[int, int] = {}
+        self.around: dict[types.CodeType, dict[str, bool]] = {}
+
+    def _refuse_late_binding(self, function: types.FunctionType) -> None:
+        """Refuse a function made in the loop that shares a variable which is assigned again: it would get a copy."""
+        code = function.__code__
+        around = self.around.get(code, {})
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            if id(cell) in self.paths or name not in around:
+                continue
+            where = f"{function.__name__} in line {code.co_firstlineno} was made in the loop and"
+            if name in assigned(code):
+                raise CannotCopy(
+                    f"{where} assigns {name}, a variable around it: make it before the loop. {TEACH_HOLDER}"
+                )
+            if around[name]:
+                raise CannotCopy(
+                    f"{where} reads {name}, which the loop assigns again: give it the value as a default argument, "
+                    f"{name}={name}. {TEACH_HOLDER}"
+                )
+
+    def _reduce_function(self, function: types.FunctionType) -> Any:
+        """Return how to make a function again. It keeps the variables that it shares with other functions."""
+        make, (*arguments, _), (attributes, slots), *more = super().reducer_override(function)
+        return make, (*arguments, function.__closure__), (attributes, slots | {"__closure__": None}), *more
+
+    def _reduce_proxy(self, proxy: Any) -> tuple[Any, ...]:
+        """Return how to make a `weakref.proxy` again, with its callback."""
+        try:
+            target = proxy.__reduce_ex__.__self__
+        except ReferenceError:
+            return _dead_proxy, ()
+        self._add_weak(target)
+        return weakref.proxy, (target, *gc.get_referents(proxy))
+
+    def _add_weak(self, target: object) -> None:
+        """Remember an object that a weak reference does not keep alive. Most classes never end."""
+        if target is not None and (not isinstance(target, type) or is_class_of_function(target)):
+            self.weak.append(weakref.ref(target))
+
+    def dump(self, value: object) -> None:
+        """Pickle an object, and after it the contents that were left for later."""
+        with _deep_recursion():
+            super().dump(value)
+            while self._later:
+                later, self._later = self._later, []
+                super().dump(later)
+
+    def _leave_for_later(self, made: tuple[Any, ...], value: object) -> tuple[Any, ...]:
+        """Return how to make an object again, without its content if it is deep in the recursion."""
+        self._nested += 1
+        has_plain_hash = type(value).__hash__ in (None, object.__hash__)  # another one may need the attributes at once
+        if not self._is_deep or self._nested < _MOST_NESTED or not has_plain_hash:
+            return made
+        self._nested = 0
+        make, arguments, content, *_ = made
+        self._later.append((value, content))
+        return make, arguments
+
+    def stand_in(self, value: Any) -> Any:
+        """Return what stands for an object that is not pickled, or None. `SkipsAtoms` asks about few."""
+        if value is self._task:
+            return ("task",)
+        if value is find_ours:
+            return ("find",)
+        path = self.paths.get(id(value))
+        if path is not None:
+            return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
+        if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._is_state:
+            if self._leaves_out(value):
+                return None
+            self._scratch.add(id(value))  # the loop has made it, so a restart needs a copy
+            self._later.append((value, None))
+        if type(value) is float and value != value:
+            return ("nan", id(value))
+        if type(value) is set or type(value) is frozenset:
+            return self._set(value)
+        if self.large is not None and type(value) in _CONTAINERS and checksum_of_atoms(value):
+            return self._plain(value)
+        if type(value) in _LIST_ITERATORS:
+            return self._iterator(value)
+        if type(value) is ArrayContent:
+            return ("content", *self._large(value.array)[1:])
+        if self.large is None or not is_large(value):
+            return None
+        is_shared = type(value) is not bytes and any(one.is_shared(value) for one in self._memory)
+        return None if is_shared else self._large(value)
+
+    def _leaves_out(self, value: object) -> bool:
+        """Return whether a scratch object is replaced by a `LeftOut`."""
+        if self.left_out is None or (id(value) not in self.left_out and can_be_pickled(value, pack)):
+            return False
+        self.left_out[id(value)] = value
+        return True
+
+    def _is_known(self, value: object) -> bool:
+        return value is self._task or id(value) in self.paths
+
+    def _plain(self, value: Any) -> Any:
+        """Pickle a container of atoms at once. Otherwise `persistent_id` would be called for each item."""
+        if id(value) in self._containers:
+            return ("plain", id(value))
+        self._containers[id(value)] = value
+        return ("plain", id(value), pickle.dumps(value, protocol=5))
+
+    def _set(self, value: Any) -> Any:
+        """Keep the order of a set. It may contain objects that refer to it, so it is made first and filled later."""
+        if id(value) in self._containers:
+            return ("set", id(value), type(value))
+        self._containers[id(value)] = value
+        return ("set", id(value), type(value), list(value), layout_of(value))
+
+    def _iterator(self, value: Any) -> Any:
+        """Refer to an iterator over a list that is filled only later. Until then its position may lie outside."""
+        make, (values,), *index = value.__reduce__()
+        return ("iterator", id(value), make, values, *index) if index and id(values) in self.paths else None
+
+    def _large(self, value: Any) -> Any:
+        assert self.large is not None
+        index = self._indices.setdefault(id(value), len(self.large))
+        if index == len(self.large):
+            self.large.append(value)
+        if isinstance(value, bytes):
+            return ("bytes", index)
+        if isinstance(value, DeviceMemory):
+            return ("array", index, np.dtype(np.uint8), (value.nbytes,), "C")
+        return ("array", index, value.dtype, value.shape, "C" if value.flags.c_contiguous else "F")
+
+    def reducer_override(self, value: Any) -> Any:
+        """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
+        cls, is_state = type(value), self._is_state
+        if cls is np.ndarray:
+            return self._reduce_array(value, is_state)
+        reduce = adapter_of(cls).reduce
+        if reduce is not None and (made := reduce_constant(value) or reduce(value, is_state)):
+            return made
+        if self.left_out is not None and _is_scratch(value) and self._leaves_out(value):
+            return LeftOut, ("",)
+        if cls not in self.types:
+            self.types.add(cls)
+            if is_copied_as_another_class(value):
+                raise pickle.PicklingError(f"its copies are of another class than this {cls.__name__}")
+        if _is_special(cls):
+            return self._reduce_special(value, is_state)
+        return reduce_constant(value) or self._reduce_object(value) or NotImplemented
+
+    def _reduce_array(self, array: NDArray[Any], is_state: bool) -> Any:
+        for memory in self._memory:
+            if shared := memory.reduce(array, is_state):
+                return shared
+        view = None if array.base is None else reduce_view(array, self.paths)
+        return view or (NotImplemented if array.dtype.hasobject else reduce_array(array))
+
+    def _reduce_object(self, value: object) -> tuple[Any, ...] | None:
+        whole = reduce_whole(value, self._is_known) or (reduce_plain(value) if self._is_deep else None)
+        return whole and self._leave_for_later(whole, value)
+
+    def _reduce_special(self, value: Any, is_state: bool) -> Any:
+        """Return how to make an object of Python itself again, or a tensor."""
+        if type(value) in weakref.ProxyTypes:  # first, because it seems to be of the type of its target
+            return self._reduce_proxy(value)
+        if type(value) is types.FunctionType and value in REPLACEMENTS:
+            return pkgutil.resolve_name, (REPLACEMENTS[value],)
+        if ours := reduce_ours(value):
+            return ours
+        if isinstance(value, type | types.FunctionType) and is_at_module_level(value):
+            return value.__qualname__  # cloudpickle would make a second class of one in the user's script
+        if isinstance(value, type) and issubclass(value, ctypes.Array):
+            return operator.mul, (value._type_, value._length_)
+        if made := reduce_constant(value):
+            return made
+        if isinstance(value, type):
+            return _with_full_name(value, super().reducer_override(value))
+        if type(value).__module__ == "itertools":
+            return reduced(value)
+        for memory in self._memory:
+            if shared := memory.reduce(value, is_state):
+                return shared
+        if isinstance(value, types.CodeType):
+            return _code, (value.co_filename, *self.dispatch_table[types.CodeType](value))
+        if view := reduce_dict_view(value) or reduce_memoryview(value):
+            return view
+        if isinstance(value, weakref.ref):
+            self._add_weak(weakref.ref.__call__(value))  # a `WeakMethod` itself would return a new method
+            return _reduce_weak_reference(value)
+        if isinstance(value, types.GeneratorType):
+            return reduce_generator(value)
+        if file := reduce_file(value) or reduce_reader(value):
+            return file
+        if isinstance(value, futures.Future):
+            error = value.exception()
+            return _done, (None if error else value.result(), error)
+        if whole := self._reduce_object(value):
+            return whole
+        if isinstance(value, BaseException) and type(value).__setstate__ is BaseException.__setstate__:
+            return _reduce_exception(value)
+        if isinstance(value, types.FunctionType):
+            self._refuse_late_binding(value)
+            return self._reduce_function(value)
+        if isinstance(value, types.CellType):
+            content = None if value == types.CellType() else (value.cell_contents,)
+            return types.CellType, (), content, None, None, _fill_cell
+        if isinstance(value, np.ndarray) and (made := _reduce_subclass(value)):
+            return made
+        return super().reducer_override(value)
+
+
+def _is_scratch(value: object) -> bool:
+    """Return whether the program has declared an object as scratch. Our own handles have no `reduce`."""
+    adapter = adapter_of(type(value))
+    return id(value) in SCRATCH_OBJECTS or (adapter.kind is SCRATCH and adapter.reduce is not None)
+
+
+_SPECIAL: Any = type, weakref.ref, *weakref.ProxyTypes, futures.Future, BaseException, np.ndarray, io.IOBase, CSV_READER
+_SPECIAL += (AllocationOf,)
+
+
+@PerType
+def _is_special(cls: type) -> bool:
+    kind = adapter_of(cls).kind
+    is_of_python = cls.__module__ in ("builtins", "itertools") or cls.__name__ == "cython_function_or_method"
+    return is_of_python or issubclass(cls, _SPECIAL) or (kind is not None and kind.is_tensor)
+
+
+def is_copied_as_another_class(value: Any) -> bool:
+    """Return whether a library has made the class of an object, and copies of the object would be of another one."""
+    cls = type(value)
+    if not isinstance(cls.__reduce__, types.FunctionType) or is_of_program(cls.__module__) or is_at_module_level(cls):
+        return False
+    copy = reduced(value)
+    return isinstance(copy, tuple) and type(copy[0](*copy[1])) is not cls
+
+
+def _with_full_name(cls: type, made: Any) -> Any:
+    """Add the `__qualname__` of a class, which cloudpickle leaves out, to how it is made."""
+    if isinstance(made, tuple) and len(made) > 2:
+        made[2][0]["__qualname__"] = cls.__qualname__
+    return made
+
+
+def _reduce_subclass(array: Any) -> Any:
+    """Return how to make an array of a subclass again, or None if the subclass defines that itself.
+
+    NumPy would forget its attributes, and of a masked array whether it has a mask.
+    """
+    as_numpy: tuple[object, ...] = np.ndarray.__reduce__, np.ma.MaskedArray.__reduce__
+    if type(array).__reduce__ not in as_numpy:
+        return None
+    plain = np.array(array, subok=False) if base_of(array) is None else array.view(np.ndarray)
+    return _of_subclass, (type(array), plain, array_attributes(array))
+
+
+def _of_subclass(cls: type, plain: NDArray[Any], attributes: Mapping[str, object]) -> NDArray[Any]:
+    array: NDArray[Any] = plain.view(cls)
+    for name, value in attributes.items():
+        object.__setattr__(array, name, value)
+    return array
+
+
+def _fill_cell(cell: types.CellType, content: tuple[object]) -> None:
+    (cell.cell_contents,) = content
+
+
+def _reduce_exception(error: BaseException) -> tuple[Any, ...]:
+    """Return how to make an exception again, with those that led to it. Its traceback cannot be kept."""
+    make, arguments, state = (*reduced(error), None)[:3]
+    if _has_own_arguments(type(error)):
+        make, arguments = _exception, (type(error), error.args)
+    names = ["__cause__", "__context__", "__suppress_context__"]  # the first sets the last one too
+    if isinstance(error, AttributeError | NameError):
+        names.append("name")
+    return make, arguments, (state or {}) | {name: getattr(error, name) for name in names}
+
+
+def _has_own_arguments(cls: type[BaseException]) -> bool:
+    """Tell whether the parameters of an exception may differ from its `args`, from which pickle would make it again."""
+    return isinstance(cls.__init__, types.FunctionType) and cls.__reduce__ is BaseException.__reduce__
+
+
+def _exception(cls: type[BaseException], arguments: tuple[object, ...]) -> BaseException:
+    """Make an exception without a call of its `__init__`, whose parameters may differ from `args`."""
+    return cls.__new__(cls, *arguments)
+
+
+def _reduce_weak_reference(value: Any) -> tuple[Any, ...]:
+    """Return how to refer weakly to the same object. It is a part of the pickle, and ends if nothing else keeps it."""
+    target = value()
+    if target is None:
+        return _dead_reference, ()
+    key = (value.key,) if isinstance(value, weakref.KeyedRef) else ()
+    callback = None if isinstance(value, weakref.WeakMethod) else value.__callback__
+    return type(value), (target, callback, *key)
+
+
+def _dead_reference() -> weakref.ref[Any]:
+    return weakref.ref(_Ended())
+
+
+def _dead_proxy() -> Any:
+    return weakref.proxy(_Ended())
+
+
+class _Ended:
+    pass
+
+
+def _code(file: str, make: Callable[..., types.CodeType], arguments: Sequence[object]) -> types.CodeType:
+    """Make code again with the name of its file, which cloudpickle leaves out. It tells whose code it is."""
+    return make(*arguments).replace(co_filename=file)
+
+
+def _done(result: object, error: BaseException | None) -> futures.Future[object]:
+    """Return a future that has this result, or raises this error."""
+    future: futures.Future[object] = futures.Future()
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)
+    return future
+
+
+@PerType
+def may_fail_to_load(cls: type) -> bool:
+    """Tell whether a class of the program says itself how to make an object again, and may be wrong.
+
+    An object with `__del__` does not count. A copy of it, made to find out, might delete what belongs to both.
+    """
+    names = [
+        "__new__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__setstate__", "__setitem__",
+        "__hash__", "__getattr__", "append", "extend",
+    ]  # fmt: skip
+    if issubclass(cls, dict | set | collections.deque):  # they are made without arguments
+        names.append("__init__")
+    says_how = any(isinstance(getattr(cls, name, None), types.FunctionType) for name in names)
+    return says_how and is_of_program(cls.__module__) and not hasattr(cls, "__del__")
+
+
+def kept_alive(state: object, paths: Mapping[int, str], task: object, is_deep: bool) -> set[int]:
+    """Return the ids of the objects that a state refers to, other than by weak references."""
+    pickler = _StrongReferences(io.BytesIO(), paths, task, [], is_deep=is_deep)
+    pickler.dump(state)
+    return pickler.found
+
+
+class _StrongReferences(StatePickler):
+    def __init__(self, *arguments: Any, is_deep: bool) -> None:
+        super().__init__(*arguments, is_state=True, is_deep=is_deep)
+        self.found: set[int] = set()
+
+    def persistent_id(self, value: Any) -> Any:
+        self.found.add(id(value))
+        return super().persistent_id(value)
+
+    def reducer_override(self, value: Any) -> Any:
+        is_weak = isinstance(value, weakref.ref) or type(value) in weakref.ProxyTypes
+        return (_dead_reference, ()) if is_weak else super().reducer_override(value)
+
+
+class StateUnpickler(Unpickler):
+    """Loads what `StatePickler` has pickled.
+
+    Parameters
+    ----------
+    state
+        The pickle and its large values.
+    known
+        The objects that the pickle refers to, by path.
+    task
+        The task that `comm` belongs to.
+    copies
+        False: the large values are arrays, and views of them that are read-only take the place of copies.
+    find
+        Returns the object for a path that is not known. None: such a path is an error.
+
+    Attributes
+    ----------
+    iterators
+        Iterators over lists that the caller still has to fill, each with its position.
+    """
+
+    def __init__(
+        self,
+        state: Packed | tuple[bytes, Sequence[Any]],
+        known: Mapping[str, object] | None = None,
+        task: object = None,
+        *,
+        copies: bool = True,
+        find: Callable[[str], object] | None = None,
+    ) -> None:
+        pickled = state[0]
+        self._large: Sequence[Any] = state[1]
+        self._stream, self._size = io.BytesIO(pickled), len(pickled)
+        super().__init__(self._stream)
+        self._known, self._task, self._copies = known or {}, task, copies
+        self._find = find
+        self._made: dict[int, object] = {}
+        self.iterators: list[tuple[Any, int]] = []
+
+    def load(self) -> Any:
+        """Return what was pickled."""
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning), _deep_recursion():  # of `reduced`
+            value, later = super().load(), []
+            while self._stream.tell() < self._size:
+                later += super().load()
+        for one, content in later:
+            mark_as_scratch(one) if content is None else fill_whole(one, content)
+        return value
+
+    def persistent_load(self, name: Any) -> object:
+        """Return the object that `StatePickler.persistent_id` has described."""
+        match name:
+            case ("task",):
+                return self._task
+            case ("find",):
+                return find_ours
+            case ("at", path):
+                if path in self._known:
+                    return self._known[path]
+                if self._find is None:
+                    raise Unkeepable(path, "in the saved state, but not in the program")
+                return self._find(path)
+            case ("text", path, encoded):  # a program may compare it with the constant by `is`
+                text, constant = encoded.decode(errors="surrogatepass"), self._known.get(path)
+                return constant if constant == text else text
+            case ("iterator", number, make, values, index):
+                if number not in self._made:
+                    self._made[number] = make(values)
+                    self.iterators.append((self._made[number], index))
+                return self._made[number]
+            case ("plain", number, *pickled):
+                if pickled:
+                    self._made[number] = pickle.loads(*pickled)
+                return self._made[number]
+            case ("set", number, cls, *content):
+                made: Any = self._made.setdefault(number, cls())
+                if content:
+                    fill_set(made, *content)
+                return made
+            case ("nan", number):  # containers find it only by its identity
+                return self._made.setdefault(number, float("nan"))
+            case ("content", index, *_) if isinstance(self._large[index], DeviceMemory):
+                return self._large[index]
+            case ("content", index, dtype, shape, order):
+                return np.ndarray(shape, dtype, self._large[index], order=order)
+            case (_, index, *form):
+                if index not in self._made:
+                    value = self._large[index]
+                    self._made[index] = self._array(value, *form) if form else bytes(value)
+                return self._made[index]
+        raise pickle.UnpicklingError(name)
+
+    def _array(self, memory: Any, dtype: Any, shape: tuple[int, ...], order: Any) -> NDArray[Any]:
+        """Return an array that owns a copy of this memory, so that it can be resized."""
+        if self._copies:
+            return np.ndarray(shape, dtype, memory, order=order).copy(order="K")
+        view: NDArray[Any] = memory.view()
+        view.flags.writeable = False
+        return view

@@ -1,0 +1,89 @@
+"""Tell whether the script has seeded the module `random`, and whether it has drawn numbers without a seed.
+
+The state of the generator does not tell. It also changes when a library draws a number while it is imported, and then
+all tasks would start with the same numbers. So the calls that set the state are noted. They are noted in the base
+class of the generator: ``from random import seed`` has a bound method, and a compiler knows the functions by identity.
+"""
+
+from __future__ import annotations
+
+import _random
+import pickle
+import random
+from typing import Any
+
+import numpy as np
+
+from taskgraph.state import patches
+from taskgraph.state.adapter import libraries
+from taskgraph.state.origin import frame_of_program
+from taskgraph.state.patches import When
+
+_BASE: Any = _random.Random
+_ORIGINAL = {name: vars(_BASE)[name] for name in ("seed", "getstate", "setstate")}
+_FIRST = _ORIGINAL["getstate"](random._inst)
+_RANDBITS = np.random.bit_generator.randbits  # type: ignore[attr-defined]
+
+_is_seeded = _has_entropy = False
+_unseeded: set[int] = set()
+"""Hashes of the states that were read without a seed. A library may put one back after a seed of its own."""
+
+
+def _seed(self: object, n: object = None, /) -> None:
+    global _is_seeded
+    _ORIGINAL["seed"](self, n)
+    if self is random._inst:
+        _is_seeded = n is not None
+
+
+def _getstate(self: object, /) -> Any:
+    state = _ORIGINAL["getstate"](self)
+    if self is random._inst and not _is_seeded:
+        _unseeded.add(hash(state))
+    return state
+
+
+def _setstate(self: object, state: Any, /) -> None:
+    global _is_seeded
+    _ORIGINAL["setstate"](self, state)
+    if self is random._inst:
+        _is_seeded = hash(state) not in _unseeded
+
+
+def is_seeded() -> bool:
+    """Return whether the state of `random` follows from a seed that was given since the import of taskgraph."""
+    return _is_seeded
+
+
+def _randbits(bits: int) -> int:
+    global _has_entropy
+    _has_entropy = _has_entropy or frame_of_program() is not None
+    return int(_RANDBITS(bits))
+
+
+def has_unseeded_generator() -> bool:
+    """Return whether the program has made a generator of NumPy without a seed."""
+    return _has_entropy
+
+
+def has_drawn_unseeded() -> bool:
+    """Return whether a generator of the process has no seed and may have been used. A restore makes it seem so."""
+    bits: Any = np.random.mtrand._rand._bit_generator
+    of_numpy = bits.seed_seq is not None and pickle.dumps(type(bits)(bits.seed_seq).state) != pickle.dumps(bits.state)
+    of_python = not _is_seeded and _ORIGINAL["getstate"](random._inst) != _FIRST
+    return of_numpy or of_python or not all(one.is_seeded() for one in libraries.generators.values())
+
+
+def watch() -> None:
+    """Note seeds from now on."""
+    functions = {"seed": _seed, "getstate": _getstate, "setstate": _setstate}
+    patches.apply(When.IMPORT, {f"_random.Random.{name}": one for name, one in functions.items()})
+    patches.apply(When.IMPORT, {"numpy.random.bit_generator.randbits": _randbits})
+
+
+def stop_watching() -> None:
+    """Note no seeds. Those that are given within a job belong to its tasks."""
+    patches.undo(When.IMPORT)
+
+
+watch()

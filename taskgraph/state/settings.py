@@ -1,0 +1,88 @@
+"""Keep what a loop sets for its own thread, such as ``np.seterr``, the precision of `decimal`, or a `ContextVar`."""
+
+from __future__ import annotations
+
+import decimal
+import threading
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from taskgraph.state.kinds import DECIMALS
+
+
+def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[], object]]:
+    """Return functions that give another thread what the script has set for this one, and a context does not have."""
+    found: list[Callable[[], object]] = [partial(decimal.setcontext, decimal.getcontext().copy())]
+    found += [partial(_assign, one, dict(vars(one))) for one in thread_locals if vars(one)]
+    return found
+
+
+def _assign(of_thread: threading.local, values: Mapping[str, object]) -> None:
+    vars(of_thread).clear()
+    vars(of_thread).update(values)
+
+
+class Settings(NamedTuple):
+    """The settings of a thread."""
+
+    errors: Any
+    printing: dict[str, Any]
+    decimals: Any
+    variables: dict[ContextVar[Any], Any]
+    thread_locals: list[tuple[threading.local, dict[str, object]]]
+    filters: list[Any] | None = None
+
+
+def take(
+    is_own: Callable[[object], bool], thread_locals: Iterable[threading.local] = (), first_filters: object = None
+) -> Settings | None:
+    """Return the settings of this thread, or None if they are those that Python begins with.
+
+    Parameters
+    ----------
+    is_own
+        Tells which objects of type `ContextVar` belong to the program.
+    thread_locals, first_filters
+        The objects of type `threading.local` at module level, and the filters of warnings that need not be saved.
+    """
+    variables = {one: value for one, value in copy_context().items() if is_own(one)}
+    found = _take(variables, [(one, dict(vars(one))) for one in thread_locals])
+    if warnings.filters != first_filters:
+        return found._replace(filters=list(warnings.filters))
+    return None if found == _FIRST else found
+
+
+def _take(
+    variables: dict[ContextVar[Any], Any], thread_locals: list[tuple[threading.local, dict[str, object]]]
+) -> Settings:
+    errors, numbers = (np.geterr(), np.geterrcall()), DECIMALS.content(decimal.getcontext())
+    return Settings(errors, dict(np.get_printoptions()), numbers, variables, thread_locals)
+
+
+_FIRST = _take({}, [])
+
+
+def restore(settings: Settings | None) -> None:
+    """Let this thread have these settings."""
+    (errors, function), printing, numbers, variables, thread_locals, filters = settings or _FIRST
+    if filters is not None:
+        set_filters(warnings.filters, filters)
+    np.seterr(**errors)
+    np.seterrcall(function)
+    np.set_printoptions(**printing)
+    DECIMALS.fill(decimal.getcontext(), numbers)
+    for variable, value in variables.items():
+        variable.set(value)
+    for one, values in thread_locals:
+        _assign(one, values)
+
+
+def set_filters(filters: Any, content: Iterable[Any]) -> None:
+    """Replace the items of a list of filters of warnings."""
+    filters[:] = content
+    warnings._filters_mutated()  # type: ignore[attr-defined]

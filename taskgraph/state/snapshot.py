@@ -1,0 +1,581 @@
+"""Save the state of a loop before a step, and restore it.
+
+Rule 1: an object that exists when the loop begins is restored in place. Objects that the loop has made are pickled. One
+pickle contains everything, so that two names of one object stay two names of one object.
+Rule 2: a view of an array stays a view.
+Rule 3: a very large array that has not changed since the loop began is not stored. The restarted function makes it.
+Rule 4: other large arrays are stored apart from the pickle, and never copied here. The snapshot stores their changes.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import io
+import pickle
+import re
+import sys
+import types
+import weakref
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from taskgraph.errors import TaskgraphError
+from taskgraph.garbage import without_collections
+from taskgraph.state import holdings, random_state, settings
+from taskgraph.state.adapter import adapter_of, full_name, libraries, load_adapters
+from taskgraph.state.cached_results import (
+    Result,
+    cached_functions,
+    restore_results,
+    results_for,
+    uses_variables_around,
+)
+from taskgraph.state.cpython.flow import code_within, rebound_after
+from taskgraph.state.digest import Prints, checksum, differing, fingerprint
+from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
+from taskgraph.state.gaps import how_to_register
+from taskgraph.state.kind import Hooks, Kind
+from taskgraph.state.kinds import BASE, LOCK, OBJECT, SCRATCH, can_be_pickled, kind_of
+from taskgraph.state.listing import sizes_of
+from taskgraph.state.locks import is_held
+from taskgraph.state.outside import Outside
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import (
+    NO_TASK,
+    CannotCopy,
+    StatePickler,
+    StateUnpickler,
+    kept_alive,
+    may_fail_to_load,
+)
+from taskgraph.state.register import look_at_names
+from taskgraph.state.table import with_table
+from taskgraph.state.views import base_of, shift
+from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
+from taskgraph.state.writes import written_in_each_step
+from taskgraph.tasks.framework import LARGE_STATE
+
+CONSTANT = 1 << 20
+"""A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""
+
+WATCHED = 1 << 20
+"""A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
+
+_ALIGNED = 4096
+"""Programs align memory to at most so many bytes."""
+
+_LIST = "Make a list of what it yields: items = iter(list(...))"
+
+
+Found = dict[str, tuple[Any, Kind]]
+"""Objects that are restored in place, each with its kind, by path."""
+
+SavedOutside = tuple[list[tuple[str, Any]], list[tuple[str, Any]], Any]
+"""The fields `outside`, `names` and `settings` of `SavedState`."""
+
+
+class SavedState(NamedTuple):
+    """A state that has been unpickled, and is not restored yet.
+
+    Attributes
+    ----------
+    contents, classes
+        The content of each object that the loop began with, and the class that the loop has given it, by path.
+    variables, deleted
+        The variables, and the names of those that the loop has deleted.
+    results
+        What cached functions have returned.
+    prints
+        The checksums that the restored state must have.
+    outside, names
+        What the task has changed outside of its function: contents of objects, and variables.
+    settings, hooks
+        What it has set for its thread, and the hooks of its tensors.
+    iterators
+        Iterators over lists, each with its position.
+    """
+
+    contents: list[tuple[str, Any]]
+    classes: list[tuple[str, type]]
+    variables: dict[str, Any]
+    deleted: list[str]
+    results: list[Result]
+    prints: Prints
+    outside: list[tuple[str, Any]]
+    names: list[tuple[str, Any]]
+    settings: Any
+    hooks: Sequence[Any] = ()
+    iterators: Sequence[tuple[Any, int]] = ()
+
+
+class Growth(NamedTuple):
+    """How many bytes the first step adds to a snapshot: at least, and if it changes all arrays that it could."""
+
+    certain: int
+    possible: int
+
+
+class LoopState:
+    """The variables that a loop needs before a step, and all objects that they lead to.
+
+    Each kind of loop has a subclass, which says what else belongs to its state.
+
+    Parameters
+    ----------
+    frames
+        The frames whose variables belong to the state. The first one contains the loop.
+    task
+        The task that `comm` belongs to, if there is one. It is not part of the state.
+    outer
+        The state of the loop around this one, or None. Large arrays that a step of that loop has made are always
+        stored, because they may contain old memory.
+
+    Attributes
+    ----------
+    outside
+        What the program uses without saving it.
+
+    Raises
+    ------
+    Unkeepable
+        An object can neither be restored in place nor pickled.
+    """
+
+    outside: Outside
+    _left_out: dict[int, object] | None = None
+    """Takes the scratch objects without a pickle, if this kind of loop can go without them."""
+
+    def __init__(
+        self, frames: Sequence[types.FrameType], task: object = NO_TASK, outer: LoopState | None = None
+    ) -> None:
+        load_adapters()
+        look_at_names()
+        self._frames, self._task = frames, task
+        self._leave_out = () if task is NO_TASK else (type(task),)
+        self._is_deep = False
+        self._loaded: set[type] = set()
+        self._weak: list[weakref.ref[Any]] = []
+        self._tried: dict[int, tuple[object, bool]] = {}  # keeps the results alive, so that no id is used twice
+        variables = self._variables()
+        self._names = list(variables)
+        self._found = self._find(variables | random_state.of_thread())
+        self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
+        self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
+        self._hooks = _FirstHooks(self._tensors())
+        self._paths = {id(value): path for path, value in self.known().items()}
+        self._paths.update((id(value), path) for path, (value, _) in self._found.items())
+        inner = cached_functions({path: value for path, (value, _) in self._found.items()}, {})
+        self._inner_cached = {path: one for path, one in inner.items() if uses_variables_around(one)}
+        constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
+        self._first: dict[str, int | None] = {  # a restore needs no checksums of what it fills
+            path: None
+            for path, (value, kind) in self._found.items()
+            if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
+        }
+
+    # ---- for subclasses ----
+
+    def _variables(self) -> dict[str, object]:
+        """Return the variables of the state as they are now, by path."""
+        raise NotImplementedError
+
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path."""
+        raise NotImplementedError
+
+    def _find(self, roots: Mapping[str, object]) -> Found:
+        """Return the objects that some variables lead to. `outside` is set afterwards at the latest."""
+        return {path: (value, kind) for path, value, kind in reach(roots, self._leave_out)}
+
+    def _tensors(self) -> Found:
+        """Return the tensors whose hooks belong to the state."""
+        return {path: one for path, one in self._found.items() if one[1].is_tensor}
+
+    def _take_outside(self) -> SavedOutside:
+        """Return what belongs to the state although no variable leads to it."""
+        return [], [], settings.take(lambda one: id(one) in self._all_paths())
+
+    def _restore_outside(self, saved: SavedState) -> None:
+        """Restore what `_take_outside` has returned."""
+        settings.restore(saved.settings)
+
+    def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
+        """Return the variables that the table of a checkpoint lists."""
+        return of_program(variables)
+
+    def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
+        """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
+        return {}
+
+    def _why_different(self, path: str) -> str:
+        """Return why a value may not be the saved one after a restore, and what helps."""
+        return (
+            "the code before the loop must do the same each time. If it does, a library has not restored all of its "
+            "object: keep plain values and make the object in each step, or say how to keep it by tg.register"
+        )
+
+    def differs_between_processes(self, path: str) -> bool:
+        """Return whether a value at module level was not the same in each process when the job began."""
+        return False
+
+    # ---- for all loops ----
+
+    def _named_frames(self) -> Iterator[tuple[str, types.FrameType]]:
+        """Yield each frame, with what is added to the names of its variables. A function may call itself."""
+        seen = {self._frames[0].f_code.co_name: 0}
+        yield "", self._frames[0]
+        for frame in self._frames[1:]:
+            name = frame.f_code.co_name
+            seen[name] = seen.get(name, 0) + 1
+            yield f" of {name}" + (f" (call {seen[name]})" if seen[name] > 1 else ""), frame
+
+    def aliases(self, entries: Mapping[str, Entry]) -> dict[str, str]:
+        """Return those paths of some entries whose objects are saved under another path, each with that path."""
+        paths = self._all_paths()
+        inside = ((path, paths.get(id(one.slot.value), path)) for path, one in entries.items())
+        return {path: other for path, other in inside if other != path and other in self._found}
+
+    def assign(self, slot: Slot, value: object) -> None:
+        """Let a variable, an attribute or an item refer to a value."""
+        if isinstance(slot.holder, types.FrameType):
+            bind(slot.holder, {slot.key: value})
+        else:
+            assign(slot.holder, slot.key, value)
+
+    def delete(self, slot: Slot) -> None:
+        """Remove an attribute or an item. A variable of the function stays."""
+        if not isinstance(slot.holder, types.FrameType) and slot.parent:
+            delete(slot.holder, slot.key)
+
+    @without_collections()
+    def sizes(self) -> dict[str, int]:
+        """Return the bytes of each variable, with all that it leads to."""
+        return sizes_of(of_program(self._variables()), self._leave_out)
+
+    @without_collections()
+    def take(self, *, is_readable: bool = False) -> Packed:
+        """Return the state as it is now. Its arrays are those of the program.
+
+        Parameters
+        ----------
+        is_readable
+            Whether the state may go into a checkpoint, and so needs a table.
+
+        Raises
+        ------
+        Unkeepable
+            A new object cannot be pickled.
+        """
+        self._look_at_locks()
+        variables = self._variables()  # first, because the dictionary of a frame keeps old values alive until then
+        self._let_arrays_end()
+        contents = [
+            (path, content)
+            for path, (value, kind) in self._found.items()
+            if not self._is_same(path, value) and (content := content_at(path, value, kind)) is not None
+        ]
+        outside, names, kept_settings = self._take_outside()
+        types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
+        deleted = [name for name in self._names if name not in variables]
+        results = self._results()
+        prints = self._fingerprint(variables)
+        hooks = self._hooks.changed()
+        self._weak.clear()
+        try:
+            parts = contents, types_, variables, deleted, results, prints, outside, names, kept_settings
+            state = self._dump((*parts, *hooks.values()))
+        except Exception as error:
+            assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
+            hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
+            raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
+        self._look_at_weak((contents, variables, outside, names, hooks))
+        return with_table(state, self._readable(variables, outside)) if is_readable else state
+
+    def _results(self) -> list[Result]:
+        """Return what cached functions have returned, and would return otherwise after a restart.
+
+        A result that cannot be pickled is left out, such as the factors of a matrix. The function computes it again.
+        """
+        if not (self._inner_cached or self.outside.cached):
+            return []
+        found = results_for(self._inner_cached, None)
+        if self.outside.cached:
+            found += results_for(self.outside.cached, {id(value) for value, _ in self._found.values()})
+        return [one for one in found if self._can_be_kept(one.result)]
+
+    def _can_be_kept(self, result: object) -> bool:
+        """Return whether the result of a cached function can be pickled."""
+        if id(result) not in self._tried:
+            self._tried[id(result)] = result, can_be_pickled(result, self._dump)
+        return self._tried[id(result)][1]
+
+    def _look_at_weak(self, state: object) -> None:
+        """Raise `Unkeepable` if an object lives that would end after a restart. No name here may keep it alive."""
+        new = [one for one in self._weak if id(one()) not in self._paths and not adapter_of(type(one())).is_whole]
+        kept = kept_alive(state, self._paths, self._task, self._is_deep) if new else set()
+        ended = [type(one()).__name__ for one in new if id(one()) not in kept]
+        if ended:
+            raise RefusedPart(
+                f"an object of type {ended[0]}",
+                "only reached by weak references, or by a variable that is not read again: keep it in a list, and "
+                "remove it there when it shall end",
+            )
+
+    def _look_at_locks(self) -> None:
+        """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
+        for path, (value, kind) in self._found.items():
+            if kind is LOCK and is_held(value):
+                raise Refused(path, "a lock that is held before a step: release it within the step")
+
+    def _let_arrays_end(self) -> None:
+        """Forget the large arrays that only this object keeps alive, as the first ``u`` of a loop with ``u = f(u)``."""
+        weak = {}
+        for path in self._memory:
+            value, kind = self._found[path]
+            if type(value) is np.ndarray and value.nbytes >= CONSTANT:
+                weak[path], self._found[path] = (weakref.ref(value), id(value), kind), (None, kind)
+            del value
+        for path, (reference, number, kind) in weak.items():
+            if (value := reference()) is not None:
+                self._found[path] = value, kind
+                continue
+            del self._found[path]
+            self._paths.pop(number, None)
+            self._first.pop(path, None)
+        self._memory = [path for path in self._memory if path in self._found]
+
+    def growth(self) -> Growth:
+        """Return what the next step adds to a snapshot. Call this at the head of the loop, after `take`."""
+        unchanged = {id(array): array for path in self._first if (array := self._found[path][0]).flags.writeable}
+        possible = sum(array.nbytes for array in unchanged.values())
+        arrays = written_in_each_step(self._frames[0]) if possible > LARGE_STATE else ()
+        written = {id(array if (base := base_of(array)) is None else base) for array in arrays}
+        adapters = ((adapter_of(type(value)).growth, value) for value, _ in self._found.values())
+        new = sum(growth(value) for growth, value in adapters if growth is not None)
+        return Growth(new + sum(unchanged[one].nbytes for one in written & unchanged.keys()), new + possible)
+
+    def _is_same(self, path: str, value: Any) -> bool:
+        """Return whether an array need not be stored. Once it has changed, it is stored for good."""
+        if path not in self._first:
+            return False
+        is_watched = value.flags.writeable or value.nbytes <= WATCHED or self.outside.unlocks_arrays
+        if self._first[path] is None:  # no step has run yet
+            self._first[path] = checksum(value)
+        elif is_watched and checksum(value) != self._first[path]:
+            del self._first[path]
+        return path in self._first
+
+    def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
+        """Return the checksums of all that is not stored."""
+        same = {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
+        return fingerprint(variables, self._leave_out, same, hashed=hashed)
+
+    def _dump(self, value: object) -> Packed:
+        stream = io.BytesIO()
+        memory = [self._found[path][0] for path in self._memory]
+        pickler = StatePickler(stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep)
+        pickler.left_out = self._left_out
+        for frame in self._frames:
+            rebound = rebound_after(frame.f_code, frame.f_lasti)
+            for code in code_within(frame.f_code):
+                around = pickler.around.setdefault(code, {})
+                for name in frame.f_code.co_cellvars + frame.f_code.co_freevars:
+                    around[name] = around.get(name, False) or name in rebound
+        try:
+            pickler.dump(value)
+        except pickle.PicklingError as error:
+            if self._is_deep or not isinstance(error.__cause__, RecursionError):
+                raise
+            self._is_deep = True
+            return self._dump(value)
+        self._weak += pickler.weak
+        state = Packed(stream.getvalue(), tuple(pickler.large or ()))
+        own = set(filter(may_fail_to_load, pickler.types))
+        if own - self._loaded:
+            StateUnpickler(state, self.known(), self._task, copies=False).load()
+            self._loaded |= own
+        return state
+
+    def known(self) -> dict[str, object]:
+        """Return the objects that a saved state refers to by their paths."""
+        found = {path: value for path, (value, _) in self._found.items()}
+        return dict(self._hooks.objects()) | self.outside.objects | found
+
+    def _all_paths(self) -> dict[int, str]:
+        """Return the paths of the objects that the restored function has too, by id."""
+        return self._paths
+
+    def _culprit(
+        self, contents: list[tuple[str, Any]], variables: Mapping[str, object], error: Exception
+    ) -> Unkeepable:
+        """Return an error that names the object which cannot be pickled."""
+        for path, content in [*contents, *variables.items()]:
+            try:
+                self._dump(content)
+            except Exception as own:
+                value = variables.get(path, self._found.get(path, (None,))[0])
+                if isinstance(own, CannotCopy):
+                    return Unkeepable(path, f"an object that cannot be kept: {own}")
+                instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
+                return Refused(path, f"an object that cannot be kept: {str(own).rstrip('.')}. {instead}")
+        return Unkeepable("the state of the loop", f"impossible to save: {error}")
+
+    def restore(self, state: Packed, needs_all: bool) -> None:
+        """Restore a state: fill the objects in place, and assign the variables.
+
+        Parameters
+        ----------
+        needs_all
+            Whether the state must contain all variables that the program has now.
+        """
+        saved = self.load(state, self._left_out_now)
+        added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
+        if added and needs_all:
+            raise Unkeepable(added[0], "not in the saved state")
+        self.apply(saved)
+        now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
+        hashed = {path for path, number in saved.prints.items() if number}  # format 2 has checksums of all tensors
+        prints = self._fingerprint(now, hashed)
+        changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
+        if changed:
+            moved = self._follow_views(now, saved.prints, prints)
+            changed = [path for path in changed if path not in moved]
+        if changed:
+            raise Unkeepable(
+                changed[0],
+                f"different after the restart: {self._why_different(changed[0])}",
+            )
+        self._let_arrays_end()
+
+    def _is_in_scratch(self, path: str) -> bool:
+        """Return whether a path leads through a scratch object. A state from before its adapter has such paths."""
+        ends = (found.start() for found in re.finditer(r"[.\[ ]|$", path))
+        return any(self._found.get(path[:end], (None, None))[1] is SCRATCH for end in ends)
+
+    def _left_out_now(self, path: str) -> object:
+        if not self._is_in_scratch(path):
+            raise Unkeepable(path, "in the saved state, but not in the program")
+        return LeftOut(path)
+
+    def _follow_views(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
+        """Move the content of memory that the program aligns by itself to where its views lie now. Return their paths.
+
+        The checksum of a view is its offset.
+        """
+        views = collections.defaultdict[str, list[str]](list)
+        for path, value, _ in reach(variables, self._leave_out):
+            if isinstance(value, np.ndarray) and path in then and path in now and (base := base_of(value)) is not None:
+                views[self._paths.get(id(base), "")].append(path)
+        moved = set()
+        for name, paths in views.items():
+            by, *others = {now[path] - then[path] for path in paths}
+            if name.endswith(BASE) and not others and 0 < abs(by) < _ALIGNED and self._found[name][0].flags.carray:
+                shift(self._found[name][0], by)
+                moved.update(paths)
+        return moved
+
+    def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
+        """Unpickle a state. `find` returns the object for a path that the program does not have."""
+        unpickler = StateUnpickler(state, self.known(), self._task, find=find)
+        parts = unpickler.load()
+        fixed = SavedState._fields.index("hooks")
+        return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+
+    def apply(self, saved: SavedState) -> None:
+        """Fill the objects in place, and assign the variables. What the program does not have is left out."""
+        for path, cls in saved.classes:
+            if path in self._found:
+                self._found[path][0].__class__ = cls
+        self._restore_outside(saved)
+        self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
+        for path in [path for path, number in self._first.items() if number is None]:
+            self._first[path] = checksum(self._found[path][0])
+        for tensor, tables in saved.hooks:
+            (kind_of(tensor) or Kind()).set_hooks(tensor, tables)
+        restore_results(self.outside.cached | self._inner_cached, saved.results)
+        holdings.restore(saved.variables)
+        for of, frame in self._named_frames():
+            local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
+            own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
+            gone = [name for name in local if name + of in saved.deleted and name not in frame.f_code.co_freevars]
+            bind(frame, own if of else own | self._not_kept(frame, [*own, *gone]), gone)
+
+    def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
+        """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
+        for path, content in sorted(contents, key=lambda one: self._found[one[0]][1].order):
+            value, kind = self._found[path]
+            if not adapter_of(type(value)).is_constant:
+                _fill(path, value, kind, content)
+            self._first.pop(path, None)
+        for iterator, index in iterators:
+            iterator.__setstate__(index)
+
+
+def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
+    """Assign local variables of a function that is being executed, and delete some, which only Python 3.11 can do."""
+    names = frame.f_locals
+    names.update(variables)
+    if sys.version_info >= (3, 12):  # it would assign None instead
+        deleted = ()
+    if sys.version_info < (3, 13):  # until then `f_locals` is a copy
+        for name in deleted:
+            names.pop(name, None)
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
+
+
+def _may_stay(value: Any) -> bool:
+    """Return whether a value is an array that is stored only if it changes."""
+    if type(value) is not np.ndarray or base_of(value) is not None or value.dtype.hasobject:
+        return False
+    return value.nbytes >= CONSTANT or not value.flags.writeable
+
+
+def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> Any:
+    """Return the state of an object. It need not be a copy if the object stays as it is until that is stored."""
+    try:
+        return kind.borrow(value) if may_borrow else kind.content(value)
+    except Exception as error:
+        if kind.is_given:
+            raise Unkeepable(path, f"an object that cannot be kept: {error}") from error
+        raise Refused(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
+
+
+def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:
+    try:
+        kind.fill(value, content)
+    except (TaskgraphError, MemoryError, Unkeepable):
+        raise
+    except Exception as error:
+        why = f"an object of class {full_name(type(value))} that taskgraph cannot restore: {error!r}"
+        raise Unkeepable(path, f"{why}. {how_to_register(type(value))}") from error
+
+
+def of_program(variables: Mapping[str, object]) -> dict[str, object]:
+    """Return variables without those that stand for what libraries hold."""
+    return {name: value for name, value in variables.items() if name not in libraries.holdings}
+
+
+class _FirstHooks:
+    """The hooks that tensors have when a loop begins, given the tensors and their kinds by path.
+
+    A restarted function registers these again, so a snapshot refers to them by path.
+    """
+
+    def __init__(self, tensors: Mapping[str, tuple[Any, Kind]]) -> None:
+        self._first = [(path, tensor, kind, kind.hooks(tensor)) for path, (tensor, kind) in tensors.items()]
+
+    def objects(self) -> Iterator[tuple[str, object]]:
+        """Yield the hooks and their tables, each with its path."""
+        for path, _, _, tables in self._first:
+            for name, table, hooks in tables:
+                yield f"{path}.{name}", table
+                yield from ((f"{path}.{name}[#{at}]", hook) for at, (_, hook) in enumerate(hooks))
+
+    def changed(self) -> dict[str, tuple[Any, list[Hooks]]]:
+        """Return the tensors whose hooks the loop has changed, with their hooks, by path."""
+        return {
+            path: (tensor, now) for path, tensor, kind, first in self._first if (now := kind.hooks(tensor)) != first
+        }

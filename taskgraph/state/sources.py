@@ -1,0 +1,113 @@
+"""The objects that the source of a loop consists of. A data set may have millions, so this looks only so far."""
+
+from __future__ import annotations
+
+import collections
+import io
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, attributes_of, named, set_attributes
+from taskgraph.state.iterators import ITERATOR, is_of_python
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import OBJECT, kind_of
+from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
+
+_MOST_ITEMS, _MOST_OBJECTS = 64, 2000
+_CONTAINERS = list, tuple, dict, set, collections.deque
+
+
+def innermost(source: object) -> Iterator[Any]:
+    """Yield the source of a loop, or the iterators within an iterator of Python, such as a `zip`."""
+    if not is_of_python(source):
+        yield source
+        return
+    for _, part in ITERATOR.parts(source):
+        if hasattr(type(part), "__next__"):
+            yield from innermost(part)
+
+
+class SourceParts:
+    """The objects that a loader or a data set leads to, without the items of long containers.
+
+    The code before the loop makes them again. What is saved of them are generators of random numbers, iterators, and
+    attributes that are numbers or strings, such as the epoch of a sampler.
+
+    Parameters
+    ----------
+    kinds
+        These take precedence over what was declared for their classes.
+    iterators
+        False leaves out the positions of Python's iterators.
+    """
+
+    def __init__(self, root: object, kinds: Mapping[type, Kind] | None = None, *, iterators: bool = True) -> None:
+        self._found = {
+            path: one for path, one in _walk(root, kinds or {}).items() if iterators or one[1] is not ITERATOR
+        }
+        self._paths = {id(one): path for path, (one, _) in self._found.items()}
+
+    def hidden_states(self) -> dict[str, Any]:
+        """Return the states of the generators of random numbers and of the iterators, by path."""
+        return {path: kind.content(one) for path, (one, kind) in self._found.items() if kind and kind.has_hidden_state}
+
+    def set_hidden_states(self, states: Mapping[str, Any]) -> None:
+        """Restore what `hidden_states` has returned."""
+        for path, (one, kind) in self._found.items():
+            if kind is not None and path in states:
+                kind.fill(one, states[path])
+
+    def signatures(self, of_data: Callable[[object], int | None]) -> dict[str, object]:
+        """Return something for each container that changes with it, and `of_data` for all else, by path."""
+        return {
+            path: (len(one), checksum_of_atoms(one)) if isinstance(one, _CONTAINERS) else of_data(one)
+            for path, (one, _) in self._found.items()
+        }
+
+    def dump(self, items: Iterator[Any]) -> bytes:
+        """Return the pickle of an iterator over the source, and of what is saved of these objects."""
+        attributes = {
+            path: {name: one for name, one in attributes_of(value).items() if type(one) in (int, float, bool, str)}
+            for path, (value, kind) in self._found.items()
+            if kind is OBJECT
+        }
+        stream = io.BytesIO()
+        StatePickler(stream, self._paths, NO_TASK, None).dump((items, self.hidden_states(), attributes))
+        return stream.getvalue()
+
+    def load(self, dumped: bytes) -> Iterator[Any]:
+        """Restore these objects from such a pickle, and return its iterator."""
+        known = {path: one for path, (one, _) in self._found.items()}
+        unpickler = StateUnpickler((dumped, ()), known)
+        items, states, attributes = unpickler.load()
+        for path in attributes.keys() & known.keys():
+            now = attributes_of(known[path])
+            set_attributes(known[path], now, now | attributes[path])
+        self.set_hidden_states(states)
+        for iterator, index in unpickler.iterators:
+            iterator.__setstate__(index)
+        return items  # type: ignore[no-any-return]
+
+
+def _walk(root: object, kinds: Mapping[type, Kind]) -> dict[str, tuple[Any, Kind | None]]:
+    found: dict[str, tuple[Any, Kind | None]] = {}
+    seen, todo = set(), collections.deque[tuple[str, Any]]([("", root)])
+    while todo and len(found) < _MOST_OBJECTS:
+        path, value = todo.popleft()
+        if issubclass(type(value), ATOMS) or id(value) in seen:
+            continue
+        seen.add(id(value))
+        try:
+            kind = kinds.get(type(value)) or (ITERATOR if is_of_python(value) else kind_of(value))
+            is_long = isinstance(value, _CONTAINERS) and len(value) > _MOST_ITEMS
+            is_leaf = is_long or isinstance(value, np.ndarray) or adapter_of(type(value)).is_given
+            parts = () if is_leaf else named(attributes_of(value)) if kind is None else kind.parts(value)
+            todo.extend((path + label, part) for label, part in parts)
+        except Exception:  # it cannot be pickled, such as an open database; the code before the loop makes it again
+            kind = None
+        found[path] = value, kind
+    return found

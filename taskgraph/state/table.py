@@ -1,0 +1,230 @@
+"""Describe the variables of a loop so that other programs can read them (`taskgraph.checkpoints.values`).
+
+The table refers to the large arrays that the state contains anyway. Only small ones are stored a second time.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import json
+from collections.abc import Callable, Mapping
+from typing import Any
+from weakref import ProxyTypes
+
+import numpy as np
+from numpy.lib.array_utils import byte_bounds
+from numpy.lib.format import dtype_to_descr
+from numpy.typing import NDArray
+
+from taskgraph.checkpoints.values import Node, label_of
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, attributes_without_caches
+from taskgraph.state.entries import is_ours
+from taskgraph.state.kind import Memory
+from taskgraph.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
+from taskgraph.state.packed import LARGE, Large, Packed
+from taskgraph.tasks.device_memory import DeviceMemory
+
+MOST_NODES = 20_000
+"""A variable gets at most so many nodes. What lies deeper is left to the program."""
+
+_MANY = 64
+"""From this length on, a list of floats or of integers is stored as an array."""
+_ENDS = 64
+"""So many bytes at each end of an array tell quickly whether it may be a copy of another one."""
+_PICKLED = "it is stored only as a pickle"
+_SCRATCH = "it is scratch"
+_UNCHANGED = "it is not stored, because the program makes it again"
+
+
+def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:
+    """Return a state with the table of its variables."""
+    table = _Table(state.large)
+    nodes = {name: table.describe(name, value) for name, value in variables.items() if not is_ours(value)}
+    large = (*state.large, *table.more, b"".join(table.small))
+    for node in table.in_small:
+        node["array"] = len(large) - 1
+    return Packed(state.pickled, large, json.dumps(nodes, separators=(",", ":")).encode())
+
+
+class _Table:
+    """Makes the nodes.
+
+    Attributes
+    ----------
+    more
+        Arrays that the table adds to the large values.
+    small, in_small
+        The bytes of the small arrays, which are stored together, and their nodes.
+    """
+
+    def __init__(self, large: tuple[Large, ...]) -> None:
+        self._num_large = len(large)
+        arrays = {at: _bytes_in(one) for at, one in enumerate(large) if not isinstance(one, DeviceMemory)}
+        self._on_devices = {
+            (one.device, one.address): at for at, one in enumerate(large) if isinstance(one, DeviceMemory)
+        }
+        self._bounds = sorted((*byte_bounds(one), at) for at, one in arrays.items())
+        self._by_ends: dict[tuple[int, bytes], list[tuple[int, NDArray[Any]]]] = collections.defaultdict(list)
+        for at, one in arrays.items():
+            self._by_ends[_ends(one)].append((at, one))
+        self._seen: dict[int, tuple[object, str]] = {}
+        self._todo: collections.deque[tuple[str, object, Callable[[Node], object]]] = collections.deque()
+        self._room = self._small_bytes = 0
+        self.more: list[Large] = []
+        self.small: list[bytes] = []
+        self.in_small: list[Node] = []
+
+    def describe(self, name: str, value: object) -> Node:
+        """Return the node of a variable. What lies near it comes first."""
+        found: list[Node] = []
+        self._room = MOST_NODES
+        self._todo.append((name, value, found.append))
+        while self._todo:
+            path, one, put = self._todo.popleft()
+            put(self._node(path, one))
+        return found[0]
+
+    def _node(self, path: str, value: Any) -> Node:
+        cls = type(value)
+        if cls in (str, float, bool, type(None)) or (cls is int and value.bit_length() < 10_000):
+            return value
+        if cls is complex:
+            return {"complex": [value.real, value.imag]}
+        if cls in ProxyTypes or is_ours(value) or adapter_of(cls).is_whole or len(path) > 400:
+            return _absent(value)
+        if isinstance(value, np.generic) and not value.dtype.hasobject:
+            return self._array(Memory(np.asarray(value), "scalar"))
+        if cls is bytes:
+            return self._array(Memory(np.frombuffer(value, np.uint8), "bytes"))
+        if issubclass(type(value), ATOMS):
+            return _absent(value)
+        if id(value) in self._seen:
+            return {"same": self._seen[id(value)][1]}
+        self._seen[id(value)] = value, path
+        try:
+            return self._object(path, value)
+        except Exception:  # no library may keep the state from being saved
+            return _absent(value)
+
+    def _object(self, path: str, value: Any) -> Node:
+        kind = kind_of(value)
+        if kind is not None and (memory := kind.memory(value)) is not None:
+            return self._array(memory)
+        if kind is not None and (place := kind.place_on_device(value)) is not None:
+            node = {"array": self._on_devices[place.key], "offset": place.offset, "dtype": dtype_to_descr(place.dtype)}
+            return node | {"shape": place.shape, "strides": place.strides, "type": place.type, "element": place.element}
+        if kind is not None and (shard := kind.shard(value)) is not None:
+            node = self._object(path, shard.local)
+            node["whole"] = {"path": path, "shape": shard.shape, "indices": shard.indices, "tasks": shard.ranks}
+            return node
+        if kind is SCRATCH:
+            return {"absent": _SCRATCH, "type": type(value).__name__}
+        named_state = adapter_of(type(value)).named_state
+        if named_state is not None and (named := named_state(value)) is not None:
+            return self._named(path, value, named)
+        if isinstance(value, dict):
+            return self._dict(path, value)
+        if isinstance(value, list | tuple | collections.deque):
+            return self._sequence(path, value)
+        if isinstance(value, set | frozenset) and all(type(one) in (str, int) for one in value) and self._fits(value):
+            return {"set": list(value)}
+        if kind is OBJECT or kind is REDUCED:
+            return self._named(path, value, attributes_without_caches(value))
+        return _absent(value)
+
+    def _fits(self, items: Any) -> bool:
+        if len(items) > self._room:
+            return False
+        self._room -= len(items)
+        return True
+
+    def _named(self, path: str, value: object, named: Mapping[str, object]) -> Node:
+        if not named or not self._fits(named):
+            return _absent(value)
+        pairs = [[name, None] for name in named]
+        for pair, (name, one) in zip(pairs, named.items(), strict=True):
+            self._later(f"{path}.{name}", one, pair, 1)
+        return {"object": pairs, "type": type(value).__name__}
+
+    def _dict(self, path: str, value: dict[Any, Any]) -> Node:
+        if not self._fits(value):
+            return _absent(value)
+        pairs = []
+        for at, (key, one) in enumerate(dict.items(value) if type(value) is dict else value.items()):
+            pairs.append([_key(key), None])
+            self._later(path + label_of(pairs[-1][0], at), one, pairs[-1], 1)
+        return {"dict": pairs}
+
+    def _sequence(self, path: str, value: Any) -> Node:
+        if isinstance(value, list) and len(value) >= _MANY and set(map(type, value)) in ({float}, {int}, {np.float64}):
+            numbers = np.array(value)
+            if not numbers.dtype.hasobject:
+                return self._array(Memory(numbers, "list"), is_new=True)
+        if not self._fits(value):
+            return _absent(value)
+        nodes: list[Node] = [None] * len(value)
+        for at, one in enumerate(value):
+            self._later(f"{path}[{at}]", one, nodes, at)
+        return {"tuple" if isinstance(value, tuple) else "list": nodes}
+
+    def _later(self, path: str, value: object, nodes: list[Node], at: int) -> None:
+        self._todo.append((path, value, lambda node: nodes.__setitem__(at, node)))
+
+    # ---- arrays ----
+
+    def _array(self, memory: Memory, *, is_new: bool = False) -> Node:
+        array = memory.array
+        place = None if is_new or array.nbytes < LARGE else self._place(array, memory.whole)
+        if place is None and array.nbytes >= LARGE and not is_new:
+            return {"absent": _UNCHANGED, "type": f"{memory.type} {array.dtype} {array.shape}"}
+        if place is None:
+            array = np.asarray(array, order="C")
+        node: Node = {"array": None, "offset": 0, "dtype": dtype_to_descr(array.dtype)}
+        node |= {"shape": array.shape, "strides": array.strides, "type": memory.type, "element": memory.element}
+        if place is not None:
+            node["array"], node["offset"] = place
+        elif array.nbytes >= LARGE:
+            node["array"] = self._num_large + len(self.more)
+            self.more.append(array)
+        else:
+            node["offset"] = self._small_bytes
+            self.small.append(array.tobytes().ljust(-(-array.nbytes // 16) * 16, b"\0"))
+            self._small_bytes += len(self.small[-1])
+            self.in_small.append(node)
+        return node
+
+    def _place(self, array: NDArray[Any], whole: NDArray[Any] | None) -> tuple[int, int] | None:
+        """Return the large value that contains an array or a copy of it, and the offset of its first element."""
+        (low, high), first = byte_bounds(array), array.ctypes.data
+        at = bisect.bisect_right(self._bounds, low, key=lambda one: one[0]) - 1
+        if at >= 0 and high <= self._bounds[at][1]:
+            return self._bounds[at][2], first - self._bounds[at][0]
+        for original in (array, whole):
+            if original is not None and (original.flags.c_contiguous or original.flags.f_contiguous):
+                data = _bytes_in(original)
+                for index, copy in self._by_ends.get(_ends(data), ()):
+                    if np.array_equal(data, copy):
+                        return index, first - original.ctypes.data
+        return None
+
+
+def _bytes_in(value: NDArray[Any] | bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value.ravel(order="K").view(np.uint8)
+
+
+def _ends(data: NDArray[np.uint8]) -> tuple[int, bytes]:
+    return data.size, data[:_ENDS].tobytes() + data[-_ENDS:].tobytes()
+
+
+def _key(key: object) -> Node:
+    if isinstance(key, np.generic):
+        key = key.item()
+    if type(key) is tuple:
+        return {"tuple": [_key(one) for one in key]}
+    return key if type(key) in (str, int, float, bool, type(None)) else _absent(key)
+
+
+def _absent(value: object) -> Node:
+    return {"absent": _PICKLED, "type": type(value).__name__}

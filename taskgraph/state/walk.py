@@ -1,0 +1,384 @@
+"""Find all objects that the variables of a loop lead to, and restore them in place.
+
+Each object has a path, such as ``model.layers[0].weight``. After a restart the same code makes the same objects at the
+same paths. The state of an object is restored into the object at its path. So an optimizer or a hook that refers to the
+object sees the restored state.
+"""
+
+from __future__ import annotations
+
+import builtins
+import collections
+import io
+import itertools
+import queue
+import threading
+import types
+import weakref
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+
+from taskgraph._native.objects import checksum_of_atoms, integers_above
+from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
+from taskgraph.state.attributes import (
+    ATOMS,
+    attributes_of,
+    builtin_type,
+    has_attributes,
+    is_found_by_name,
+    lasting_attributes,
+    named,
+)
+from taskgraph.state.files import is_closed_file, is_file, is_for_reading, is_standard_stream
+from taskgraph.state.generators import why_not
+from taskgraph.state.iterators import ITERATOR, is_of_python
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import (
+    AS_IT_IS,
+    LOWEST_ADDRESS,
+    OBJECT,
+    OPAQUE,
+    REDUCED,
+    TUPLE,
+    is_filled_once,
+    kind_of,
+)
+from taskgraph.state.origin import (
+    ORIGINALS,
+    is_class_of_function,
+    is_made_by_function,
+    is_of_library,
+    runs_program,
+)
+from taskgraph.state.views import address_of, base_of
+
+LONGEST_PATH = 400
+"""Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""
+
+INSTEAD = (
+    "Make it within each step. If it has no state that changes, each step may get it from a function with "
+    "functools.cache, but no variable may hold it from step to step"
+)
+"""What to write instead of an object that cannot be kept."""
+
+TEACH = "Or say how to keep it by tg.register, or by tg.scratch that the result does not depend on what it contains"
+"""Ends each refusal of an object."""
+
+TEACH_HOLDER = (
+    "Or hold it in an object that is made before the loop, and say how to keep that by tg.register, or by tg.scratch "
+    "that the result does not depend on what it contains"
+)
+"""Ends the refusal of what neither of the two takes by itself, such as a number or a function."""
+
+
+class Unkeepable(Exception):
+    """An object can neither be restored in place nor pickled.
+
+    Attributes
+    ----------
+    path
+        The path of the object.
+    """
+
+    def __init__(self, path: str, why: str) -> None:
+        super().__init__(f"{path} is {why}")
+        self.path = path
+
+
+class Refused(Unkeepable):
+    """An object cannot be kept unless the program says how."""
+
+    def __init__(self, path: str, why: str) -> None:
+        super().__init__(path, f"{why}. {TEACH}")
+
+
+class RefusedPart(Unkeepable):
+    """A value cannot be kept unless the program says how to keep an object that holds it."""
+
+    def __init__(self, path: str, why: str) -> None:
+        super().__init__(path, f"{why}. {TEACH_HOLDER}")
+
+
+class SharedByTasks(Unkeepable):
+    """The loop has changed an object that the tasks of a process share. The result is wrong even without a failure."""
+
+
+Objects = Iterator[tuple[str, object, Kind]]
+"""Objects that can be restored in place, each with its path and its kind."""
+
+
+def reach(
+    roots: Mapping[str, object], leave_out: tuple[type, ...] = (), modules: list[types.ModuleType] | None = None
+) -> Objects:
+    """Yield all objects that variables lead to. Each comes once, with its shortest path.
+
+    Parameters
+    ----------
+    roots
+        Objects by name.
+    leave_out
+        Types of objects to skip.
+    modules
+        Takes the modules that the walk comes to, such as one that an object has as its attribute.
+
+    Raises
+    ------
+    Unkeepable
+        An open file, a generator that runs, a key made by ``id(...)``, or an object that cannot be copied.
+    """
+    return walk(roots, Rules(), leave_out, modules)
+
+
+class Among:
+    """Tells whether an object is one of some, given their ids."""
+
+    def __init__(self, ids: Container[int]) -> None:
+        self._ids = ids
+
+    def __contains__(self, value: object) -> bool:
+        return id(value) in self._ids
+
+
+def reach_outside(
+    roots: Mapping[str, object],
+    leave_out: tuple[type, ...] = (),
+    modules: list[types.ModuleType] | None = None,
+    known: Container[object] = (),
+) -> Objects:
+    """Yield all objects outside of a function that may change.
+
+    The parameters are those of `reach`. What is in `known` is skipped too, with all that only it leads to.
+
+    Raises
+    ------
+    Unkeepable
+        An object could not be kept if it changed.
+    """
+    return walk(roots, Rules(lasting_attributes, is_outside=True), leave_out, modules, known)
+
+
+class Rules(NamedTuple):
+    """What a walk comes to.
+
+    Attributes
+    ----------
+    attributes
+        Returns the attributes of an object that count.
+    is_outside
+        Whether the objects lie outside of the function. Each has a kind then, and the walk also follows the state of
+        an object with ``__setstate__``, and the keys of a dictionary.
+    refuses
+        Whether what cannot be kept is an error, and not skipped.
+    only_data
+        Whether it follows only containers, arrays and generators of random numbers. From other objects of a library
+        it would soon come to all of it.
+    """
+
+    attributes: Callable[[object], dict[str, object]] = attributes_of
+    is_outside: bool = False
+    refuses: bool = True
+    only_data: bool = False
+
+
+def walk(
+    roots: Mapping[str, object],
+    rules: Rules,
+    leave_out: tuple[type, ...] = (),
+    modules: list[types.ModuleType] | None = None,
+    known: Container[object] = (),
+) -> Objects:
+    """Yield the objects that some variables lead to. The other parameters are those of `reach_outside`."""
+    todo = collections.deque[tuple[str, Any]](roots.items())
+    ordinary: set[type] = set()  # the types of which no object is left out
+    numbers: dict[int, str] = {}
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
+    while todo:
+        path, value = todo.popleft()
+        if type(value) in _PLAIN:
+            if type(value) is int and value > LOWEST_ADDRESS:
+                numbers[value] = path
+            continue
+        if type(value) is types.FunctionType:
+            value = ORIGINALS.get(value, value)
+        cls, number = type(value), id(value)
+        if number in seen or value in known:
+            continue
+        if rules.only_data and (callable(value) or isinstance(value, types.ModuleType)):
+            continue
+        try:
+            if cls is np.ndarray and number not in SCRATCH_OBJECTS:
+                if value.base is not None:
+                    _refuse_foreign_view(path, value)
+            elif cls not in ordinary and number not in SCRATCH_OBJECTS:
+                if _is_left_out(path, value, rules, leave_out):
+                    if modules is not None and isinstance(value, types.ModuleType):
+                        modules.append(value)
+                    continue
+                if not issubclass(cls, _LOOKED_AT):
+                    ordinary.add(cls)
+            seen[number] = value
+            kind = _kind_outside(path, value) if rules.is_outside else _kind_at(path, value)
+        except Unkeepable:
+            if rules.refuses:
+                raise
+            continue
+        if kind is None:
+            continue
+        if kind is not TUPLE:
+            yield path + CELL * (cls is types.CellType), value, kind
+        if not kind.is_given and (rules.is_outside or not adapter_of(cls).is_whole):
+            start = path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
+            for label, part in _parts_of(value, kind, rules):
+                todo.append((start + label, part))
+    if numbers and not rules.is_outside:
+        _refuse_addresses(numbers, seen)
+
+
+def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, ...]) -> bool:
+    """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
+    is_read = not rules.is_outside and is_file(type(value)) and is_for_reading(value)
+    if not (is_read or adapter_of(type(value)).is_given):
+        refuse(path, value)
+    return isinstance(value, (*ATOMS, *leave_out)) and not _has_own_state(value)
+
+
+def _kind_at(path: str, value: object) -> Kind | None:
+    """Return how to restore an object. None: it is pickled, and has no parts."""
+    if value is _BUILTINS:
+        return AS_IT_IS
+    try:
+        return kind_of(value)
+    except Exception as error:  # of its own `__reduce_ex__`
+        raise Refused(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
+
+
+def _kind_outside(path: str, value: object) -> Kind:
+    """Return how to restore an object that nothing pickles, or to notice its changes."""
+    if (outside := adapter_of(type(value)).outside) and id(value) not in SCRATCH_OBJECTS:
+        return outside
+    if is_standard_stream(value):
+        return AS_IT_IS
+    kind = _kind_at(path, value)
+    if kind is None:
+        return ITERATOR if is_of_python(value) else OPAQUE
+    return OBJECT if kind is REDUCED and builtin_type(type(value)) is object else kind
+
+
+def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
+    """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
+    cls = type(value)
+    if cls is types.FunctionType and is_of_library(value):  # such as a decorator, around a function of the program
+        inner = [(label, getattr(one, "cell_contents", one)) for label, one in kind.parts(value) if one != _EMPTY]
+        return [(label, one) for label, one in inner if isinstance(one, types.FunctionType)]
+    content = rules.attributes(value) if kind is OBJECT else value
+    parts: list[tuple[str, object]] = []
+    if isinstance(content, dict | set | list | tuple):
+        items = itertools.chain(content, dict.values(content)) if isinstance(content, dict) else content
+        parts += zip(itertools.repeat(""), integers_above(items, LOWEST_ADDRESS))
+    if not checksum_of_atoms(content):
+        parts += named(content) if kind is OBJECT else kind.parts(value)
+    if kind is OBJECT and is_made_by_function(cls):
+        parts.append((".__class__", cls))
+    if not kind.has_attributes and cls.__dictoffset__:
+        parts.append((".__dict__", vars(value)))
+    if rules.only_data:
+        return [part for part in parts if type(part[1]).__module__.startswith(_WITH_DATA)]
+    if rules.is_outside and isinstance(value, dict | set):
+        parts += _keys(value)
+    if rules.is_outside and kind is REDUCED:
+        parts.append((STATE, kind.content(value)))
+    return parts
+
+
+STATE = ".__getstate__()"
+"""Marks the state of an object with ``__setstate__`` in a path."""
+
+_EMPTY = types.CellType()
+_WITH_DATA = "builtins", "collections", "itertools", "numpy", "random", "types"
+
+
+def _keys(container: Iterable[object]) -> list[tuple[str, object]]:
+    """Return the objects among the elements of a set, or the keys of a dictionary, in the same order everywhere."""
+    objects = [one for one in container if not (issubclass(type(one), ATOMS) or checksum_of_atoms((one,)))]
+    if isinstance(container, set):
+        objects.sort(key=_text_of)
+    return [(f"{{#{at}}}", one) for at, one in enumerate(objects)]
+
+
+def _text_of(value: object) -> str:
+    plain = {name: one for name, one in attributes_of(value).items() if issubclass(type(one), ATOMS)}
+    return f"{type(value).__qualname__} {plain}"
+
+
+def _has_own_state(value: object) -> bool:
+    """Return whether one of `ATOMS` has a state: a class or module that the program has made, or attributes."""
+    if isinstance(value, types.ModuleType):
+        return not is_found_by_name(value)
+    return is_class_of_function(value) or has_attributes(value)
+
+
+_BUILTINS = vars(builtins)
+"""`exec` and `runpy` add it to the names that they are given."""
+
+
+def _refuse_foreign_view(path: str, array: Any) -> None:
+    """Raise `Unkeepable` if an array shows the memory of a compiled object. A restart would separate the two."""
+    base = base_of(array)
+    owner = type((array if base is None else base).base)
+    if owner.__module__ != "builtins" and array.flags.writeable and is_filled_once(owner):
+        raise Refused(path, f"a view of the memory of a {owner.__name__}: get it within each step, or copy it")
+
+
+def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
+    """Raise `Unkeepable` if one of the numbers, given with their paths, is the address of an object."""
+    arrays = {address_of(value) for value in seen.values() if isinstance(value, np.ndarray)}
+    for number in numbers.keys() & arrays:
+        raise RefusedPart(
+            numbers[number], "the address of an array, which changes after a failure: get it in each step"
+        )
+    for number in numbers.keys() & seen.keys():
+        raise RefusedPart(
+            numbers[number],
+            "made with the id() of an object, which changes after a failure: use the object, or give it a number. If "
+            "a library does this, make its objects within each step",
+        )
+
+
+CELL = " (cell)"
+"""Ends the path of a variable that functions share. The path of its value is the same without this."""
+
+_PLAIN = frozenset({int, float, str, bytes, bool, type(None), *weakref.ProxyTypes})
+"""The most frequent types of `ATOMS`, and proxies, which seem to be of the type of their target."""
+
+
+_LOOKED_AT = np.void, queue.Queue, io.IOBase, types.CoroutineType, types.AsyncGeneratorType, types.GeneratorType, type
+"""Types of which some objects are refused or left out, and others are not."""
+
+
+def refuse(path: str, value: object) -> None:
+    """Raise `Unkeepable` if an object can neither be restored in place nor pickled."""
+    if isinstance(value, np.void) and isinstance(value.base, np.ndarray):
+        raise RefusedPart(path, "a row of a structured array: keep its index, or a part such as array[3:4]")
+    if isinstance(value, queue.Queue) and any(map(runs_program, threading.enumerate())):
+        raise Refused(
+            path,
+            "a queue, and a thread that may use it is running, which would begin again after a failure: use a "
+            "concurrent.futures.Executor, whose results are kept",
+        )
+    is_on_disk = is_file(type(value)) and not isinstance(value, io.StringIO | io.BytesIO)
+    if (refuse_own := adapter_of(type(value)).refuse) and (why := refuse_own(value)):
+        raise Refused(path, why)
+    if type(value).__module__ == "multiprocessing.shared_memory":
+        raise Refused(
+            path,
+            "shared memory, which a restart would not find again: use an array of NumPy, or make it within each step",
+        )
+    if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
+        raise Refused(path, "an open file: use comm.open to write in several steps, or open it within each step")
+    if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
+        raise Refused(path, "a coroutine, which cannot be copied: wait for its result within the step")
+    if isinstance(value, types.GeneratorType) and (why := why_not(value)):
+        raise Refused(path, f"a generator, which cannot be copied because {why}: use a list, or an index")

@@ -1,0 +1,127 @@
+"""Copy objects of the program's own classes with all that they hold.
+
+Such a class may leave something out of its pickles, for example to keep saved models small, or pickle may need methods
+that the class does not have. So a new object is made without a call of the program, and filled as one that existed
+before the loop.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import types
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from taskgraph._native.objects import PerType
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import attributes_of, builtin_type, defines
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import (
+    AS_IT_IS,
+    DICT,
+    LOCK,
+    OBJECT,
+    SEQUENCE,
+    SET,
+    can_be_pickled,
+    consists_of_lists,
+    is_refused_by_pickle,
+    kind_of,
+    reduced,
+)
+from taskgraph.state.origin import is_of_program
+
+_KINDS: dict[type, Kind] = {object: OBJECT, dict: DICT, list: SEQUENCE, set: SET}
+_COPYING = (
+    "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__new__",
+)  # fmt: skip
+_METHODS = *_COPYING, "__getattr__"
+
+
+def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, ...] | None:
+    """Return how to make an object again with all its attributes. None: pickle knows how, or the class has to say it.
+
+    Parameters
+    ----------
+    is_known
+        Tells whether the restored function has an object too.
+    """
+    known = _kept_whole(type(value))
+    if not known:
+        known.append(_has_to_be_whole(value))
+    has_to = known[0]
+    return reduce_by_attributes(value, is_known) if has_to else None
+
+
+def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda _: False) -> tuple[Any, ...] | None:
+    """Do the same for any class. None: an attribute cannot be copied."""
+    cls = type(value)
+    if any(_cannot_be_copied(one) for one in attributes_of(value).values() if not is_known(one)):
+        return None
+    return _bare, (cls,), _KINDS[builtin_type(cls)].content(value), None, None, fill_whole
+
+
+_kept_whole: PerType[list[bool]] = PerType(lambda cls: [])
+"""What the first object of each class has shown."""
+
+
+def _has_to_be_whole(value: object) -> bool:
+    cls = type(value)
+    if consists_of_lists(value):
+        return True
+    if hasattr(cls, "__getattr__") and _is_copied_by_default(cls):
+        return True  # pickle would call it for slots without a value, and that may change the object
+    if _needs_arguments(cls):
+        return True
+    is_ordinary = is_of_program(cls.__module__) and builtin_type(cls) in _KINDS
+    if not is_ordinary or issubclass(cls, enum.Enum) or adapter_of(cls).digest:
+        return False
+    return (builtin_type(cls) is not object or defines(cls, _METHODS)) and not _is_variable(value)
+
+
+def _needs_arguments(cls: type) -> bool:
+    """Return whether pickle would call a `__new__` without the arguments that it needs."""
+    new: object = cls.__new__
+    if not isinstance(new, types.FunctionType) or not _is_copied_by_default(cls, but="__new__"):
+        return False
+    return new.__code__.co_argcount - len(new.__defaults__ or ()) > 1
+
+
+def _is_copied_by_default(cls: type, but: str = "") -> bool:
+    is_plain = all(getattr(cls, name, None) is getattr(object, name, None) for name in _COPYING if name != but)
+    return is_plain and builtin_type(cls) is object
+
+
+def reduce_plain(value: Any) -> tuple[Any, ...] | None:
+    """Return the same as `reduce_whole` for an object whose class does not say how to copy it. None: it does."""
+    cls = type(value)
+    is_plain = _is_copied_by_default(cls) and kind_of(value) is OBJECT and cls not in copyreg.dispatch_table
+    return (_bare, (cls,), OBJECT.content(value), None, None, fill_whole) if is_plain else None
+
+
+def _is_variable(value: object) -> bool:
+    """Return whether an object says that it is the value of a global variable, or cannot say how to copy it."""
+    try:
+        return isinstance(reduced(value), str)
+    except Exception:  # pickle will say it
+        return True
+
+
+def _cannot_be_copied(value: object) -> bool:
+    """Return whether an attribute belongs to the process, such as a lock. Then the class has to say what to do."""
+    if type(value) is weakref.ref or type(value) in weakref.ProxyTypes:
+        return False
+    if is_refused_by_pickle(value):
+        return True
+    return kind_of(value) in (LOCK, AS_IT_IS) and not can_be_pickled(value)
+
+
+def _bare(cls: type) -> object:
+    return builtin_type(cls).__new__(cls)
+
+
+def fill_whole(value: object, content: object) -> None:
+    """Assign the content of an object that was made without a call of its class."""
+    _KINDS[builtin_type(type(value))].fill(value, content)

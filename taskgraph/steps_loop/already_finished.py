@@ -1,0 +1,69 @@
+"""For ``resume="idempotent"``: end a program whose job has finished, if ``taskgraph run`` could not tell before.
+
+The code before the loop has run by then, so the output files go back to the end of the finished run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import partial
+
+from taskgraph.checkpoints.file import LOOP
+from taskgraph.checkpoints.inputs import differences
+from taskgraph.config import Config
+from taskgraph.notices import say
+from taskgraph.outputs.files import OutputFiles
+from taskgraph.outputs.relocation import with_moved_files
+from taskgraph.protocol.attempts import are_of_one_run
+from taskgraph.protocol.checkpoints import inputs_of
+from taskgraph.resume.finished import FinishedRun
+from taskgraph.resume.task_state import TaskState, from_snapshot
+from taskgraph.steps_loop.meetings import meet_after_job
+from taskgraph.system.invocation import inherited_environment
+from taskgraph.system.mpi import open_communicator
+from taskgraph.system.supervised import SupervisedAttempt
+
+
+def finished_run(config: Config) -> FinishedRun | None:
+    """Return the run that leaves nothing to do for a job that is about to start, or None. Each rank finds the same.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+    run = FinishedRun.find(config) if config.resume == "idempotent" else None
+    attempt = SupervisedAttempt.of(config.supervised)
+    if run is not None and attempt is not None and are_of_one_run(run.manifest.name.run, attempt.attempt_id):
+        return None  # a rank was killed after the end of the job, and the relaunch completes the program
+    return run
+
+
+def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseException:
+    """Take the files back, and return what the program has to raise. All ranks call this."""
+    ranks = config.num_tasks
+    rank = open_communicator().rank if ranks > 1 else 0
+    meet = partial(meet_after_job, ranks)
+    if run.manifest.final:  # an earlier state would cut the results
+        state = with_moved_files(run.store.patiently(lambda: _final_state(run, rank)))
+        files.start(meet, resumes=True, is_first_rank=rank == 0)
+        files.restore(state.outputs, state.files, meet, is_edited=False)
+        files.finish()
+    files.leave()
+    driver = getattr(sys.modules["__main__"], "__file__", None)
+    changes = run.changes([rank], sys.orig_argv, driver and os.path.abspath(driver), inherited_environment())
+    changes += differences(run.manifest.inputs, inputs_of(config))
+    has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
+    if changes:
+        return run.refusal(changes)
+    if not has_changed_anywhere and rank == 0:
+        say(run.describe())
+    return SystemExit(int(has_changed_anywhere))
+
+
+def _final_state(run: FinishedRun, rank: int) -> TaskState:
+    with run.store.open_task(run.manifest, rank) as reader:
+        parts = [bytearray(length) for length in reader.head.lengths]
+        reader.fill(parts)
+        return from_snapshot(parts[reader.head.parts.index(LOOP) :])

@@ -1,0 +1,334 @@
+"""`steps`, `protect`, `resuming` and `on_commit`."""
+
+from __future__ import annotations
+
+import atexit
+import concurrent.futures.thread  # noqa: F401  # its exit handler must run after ours, which still writes checkpoints
+import inspect
+import operator
+import sys
+import threading
+import types
+import weakref
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
+
+from taskgraph._native.aligned import align_arrays
+from taskgraph.checkpoints.relative_place import with_absolute_place
+from taskgraph.checkpoints.same_name import identity_of
+from taskgraph.errors import UsageError
+from taskgraph.outputs.files import OutputFiles
+from taskgraph.rank.exit import note_exit_status
+from taskgraph.state.adapter import begin_steps, full_name, protector_of
+from taskgraph.state.audit import listeners
+from taskgraph.state.cpython.flow import name_of_loop
+from taskgraph.state.cpython.trials import require_loops
+from taskgraph.state.loop_frame import loop_frame
+from taskgraph.state.origin import add_package_of, is_of_program
+from taskgraph.state.register import Marker
+from taskgraph.state.zeros import Zeros
+from taskgraph.steps_loop.already_finished import end_program, finished_run
+from taskgraph.steps_loop.items import Items, items_of
+from taskgraph.steps_loop.job import StepsJob, number_of_ranks, will_resume
+from taskgraph.steps_loop.loop import Loop
+from taskgraph.steps_loop.session import Session
+from taskgraph.steps_loop.variables import function_in
+from taskgraph.system.mpi_finalize import is_job_running
+
+T = TypeVar("T")
+
+
+class _Process:
+    """What this process has asked for. Its first loop starts the job."""
+
+    def __init__(self) -> None:
+        self.files = OutputFiles()
+        self.session: Session | None = None
+        self.options: Mapping[str, Any] = {}
+        self.asked: tuple[tuple[str | None, str], bool] | None = None
+        self.calls: list[tuple[Callable[..., object], Sequence[Any], Mapping[str, Any]]] = []
+
+    def session_for(self, frame: types.FrameType, options: Mapping[str, Any]) -> Session:
+        """Return the session. Start it if this is the first loop."""
+        if self.session is None and is_job_running():
+            raise UsageError("tg.steps is used within tg.run or a Job: there the loop is `for step in comm.steps(n)`")
+        if threading.current_thread() is not threading.main_thread():
+            raise UsageError(f"tg.steps is used in the thread {threading.current_thread().name}: it needs the main one")
+        add_package_of(function_in(frame))
+        if self.session is None:
+            self._start(frame, options)
+        assert self.session is not None
+        for option, value in options.items():
+            if option not in self.options or self.options[option] != value:
+                raise UsageError(f"{option}={value!r}: the first loop over tg.steps starts the job: give options there")
+        if self.session.is_over:
+            raise UsageError("tg.steps is used after its job has ended: let the SystemExit of a loop end the program")
+        return self.session
+
+    def _start(self, frame: types.FrameType, options: Mapping[str, Any]) -> None:
+        job = StepsJob(options, number_of_ranks())
+        if self.asked is not None and self.asked[0] != identity_of(job.config):
+            raise UsageError(
+                f"tg.resuming() has looked for the checkpoint and the job {self.asked[0]}, and tg.steps has "
+                f"{identity_of(job.config)}: give both the same name= and checkpoint="
+            )
+        self.files.configure(with_absolute_place(job.config))  # they look at the store later, and a step may chdir
+        self.files.begin_loop()  # before the engine opens files of its own
+        if self.asked is None:
+            will_resume(job.config)
+        if (finished := finished_run(job.config)) is not None:
+            raise end_program(finished, job.config, self.files)
+        if job.config.check is not None:
+            align_arrays(Zeros.ALL)
+        begin_steps()
+        note_exit_status()
+        session = Session(job, function_in(frame), self.files)
+        self.session, self.options = session, options
+        # `atexit` would be too late: by then Python starts no threads, and libraries may have finalized MPI.
+        threading._register_atexit(session.finish)  # type: ignore[attr-defined]
+        session.start()
+        while self.calls:
+            session.on_commit(*self.calls.pop(0))
+
+    def make_calls(self) -> None:
+        """Make the calls of a program that has ended without a loop."""
+        for function, arguments, keywords in self.calls:
+            function(*arguments, **keywords)
+
+
+_process = _Process()
+_process.files.listen()
+listeners.append(_process.files.hear)
+atexit.register(_process.files.leave_at_exit)
+atexit.register(_process.make_calls)
+
+
+class Steps(Generic[T]):
+    """What `steps` returns. Only a ``for`` loop may iterate over it, directly or through tqdm."""
+
+    def __init__(
+        self,
+        source: Iterable[T] | None,
+        name: str,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+        options: Mapping[str, Any],
+    ) -> None:
+        self._source, self._name, self._keep, self._scratch, self._options = source, name, keep, scratch, options
+
+    def __len__(self) -> int:
+        return len(self._source)  # type: ignore[arg-type]
+
+    def __iter__(self) -> Iterator[T]:
+        frame = loop_frame(sys._getframe(1))
+        if frame is None:
+            raise UsageError(
+                "tg.steps must be what a for loop iterates over: anything in between, such as enumerate or zip, would "
+                "begin anew after a failure. Put it within: `for i, batch in tg.steps(enumerate(loader))`"
+            )
+        return self._run(frame)
+
+    def _run(self, frame: types.FrameType) -> Iterator[T]:
+        session = _process.session_for(frame, self._options)
+        yield from Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch).run()
+
+
+@overload
+def steps(
+    items: Iterable[T], /, *, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any
+) -> Steps[T]: ...
+@overload
+def steps(
+    *numbers: SupportsIndex, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any
+) -> Steps[int]: ...
+def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> Steps[Any]:
+    """Protect a loop of any MPI or PyTorch program: write ``for step in tg.steps(n)`` in place of ``range(n)``.
+
+    Between two steps the variables of the program are saved. After a failure ``taskgraph run`` starts all ranks again:
+    the code before the loop runs as it did, the variables get their saved values, and the loop goes on. All ranks must
+    make the same number of steps, and no message may be on its way from one step into the next.
+
+    Parameters
+    ----------
+    *what
+        The arguments of `range`; or any iterable, such as a `DataLoader`; or nothing, to count until ``break``.
+    keep
+        Save only these objects, the variables that are numbers or texts, and the generators of random numbers.
+    scratch
+        The names of variables that are not saved: they have the value that the code before the loop gives them.
+    **options
+        The options of `taskgraph.Job`, such as `checkpoint`, and its `name`, by default that of the script. The first
+        loop of a program takes them.
+
+    Raises
+    ------
+    UsageError
+        An argument is wrong, or the loop has an object that cannot be kept.
+    SystemExit
+        The job has ended: it was stopped with a checkpoint (status 75), or another rank has failed. With
+        ``resume="idempotent"`` it had finished before (status 0).
+
+    Examples
+    --------
+    >>> for step in tg.steps(1000, checkpoint="checkpoints"):  # doctest: +SKIP
+    ...     comm.Allreduce(local, total)
+    """
+    names = _checked(keep, scratch)
+    caller = sys._getframe(1)
+    return Steps(
+        _source(what),
+        name_of_loop(caller.f_code, caller.f_lasti),
+        cast("Sequence[object] | None", keep),
+        names,
+        options,
+    )
+
+
+def _checked(keep: object, scratch: Iterable[str]) -> list[str]:
+    """Raise `UsageError` unless a loop can run with these arguments. Return the names of `scratch`."""
+    if not isinstance(keep, list | tuple | None):
+        raise UsageError(f"keep= is a {type(keep).__name__}, and not a list of objects: write keep=[u]")
+    names = [scratch] if isinstance(scratch, str) else list(scratch)
+    for one in names:
+        if not isinstance(one, str):
+            raise UsageError(f"scratch= has a {type(one).__name__}, and takes the names of variables: scratch=['pid']")
+    require_loops()
+    return names
+
+
+def _source(what: Sequence[Any]) -> Iterable[Any] | None:
+    if not what or (len(what) == 1 and what[0] is None):
+        return None
+    try:
+        return range(*map(operator.index, what))
+    except TypeError:
+        if len(what) == 1 and (isinstance(what[0], Iterable) or hasattr(what[0], "__getitem__")):
+            return what[0]  # type: ignore[no-any-return]
+    raise UsageError(f"tg.steps({', '.join(map(repr, what))}): give the integers that range takes, or one iterable")
+
+
+class _Marker:
+    """The `Marker` of one call of a library."""
+
+    def __init__(self, steps: Generator[int, None, None], items: Items) -> None:
+        self._steps, self._items = steps, items
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, /, *details: object) -> None:
+        if kind is None and inspect.getgeneratorstate(self._steps) == inspect.GEN_SUSPENDED:
+            self._items.has_ended = True
+            next(self._steps, None)
+        self._steps.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> int:
+        return next(self._steps)
+
+
+def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> T:
+    """Protect the loop that an object of a library runs, such as a trainer or a simulation, and return the object.
+
+    It is the same job as with `steps`. After a failure the script runs again, and the call of the library makes only
+    the steps that remain.
+
+    Parameters
+    ----------
+    obj
+        An object of a class that has an adapter, or that `taskgraph.register` was given with ``protect=``.
+    keep, scratch, **options
+        As for `steps`.
+
+    Raises
+    ------
+    UsageError
+        taskgraph does not know how the object makes its steps, or an argument is wrong.
+
+    Examples
+    --------
+    >>> tg.protect(trainer)  # doctest: +SKIP
+    >>> trainer.train()  # doctest: +SKIP
+    """
+    names, cls = _checked(keep, scratch), type(obj)
+    if (protector := protector_of(cls)) is None:
+        raise UsageError(_UNKNOWN.format(name=full_name(cls)))
+
+    def marker(count: int | None = None, /, **state: object) -> Marker:
+        frame = sys._getframe(1)
+        while not is_of_program(frame.f_globals.get("__name__")) and frame.f_back is not None:
+            frame = frame.f_back
+        name, items = f"the {cls.__name__}", items_of(_source([count]))
+        owners = {name: obj} | {f"{name}'s {key}": one for key, one in state.items()}
+
+        def run() -> Generator[int, None, None]:  # the library may open files before its first step
+            session = _process.session_for(frame, options)
+            yield from Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, owners).run()
+
+        return _Marker(run(), items)
+
+    if id(obj) not in _protected:
+        protector(obj, marker)
+        with suppress(TypeError):
+            _protected[id(obj)] = obj
+    return obj
+
+
+_protected = weakref.WeakValueDictionary[int, object]()
+_UNKNOWN = """\
+tg.protect does not know how an object of class {name} makes its steps. Write a loop over tg.steps that makes one at a \
+time, or teach it:
+
+    def protect(obj, steps):
+        def run(n):                     # in place of the method that makes n steps
+            with steps(n) as marker:
+                for step in marker:     # or call next(marker) from a callback, between two steps
+                    ...
+        obj.run = run
+
+    tg.register("{name}", protect=protect)"""
+
+
+def resuming(**options: Any) -> bool:
+    """Return whether the first loop over `steps` goes on from a saved state. Each rank may ask by itself.
+
+    Parameters
+    ----------
+    **options
+        The `name`, `checkpoint` and `resume` that `steps` gets, if it gets any.
+
+    Examples
+    --------
+    >>> results = h5py.File("results.h5", "a" if tg.resuming() else "w")  # doctest: +SKIP
+    """
+    if _process.session is not None:
+        return _process.session.has_resumed
+    config = StepsJob(options, number_of_ranks()).config
+    if _process.asked is None or _process.asked[0] != identity_of(config):
+        _process.asked = identity_of(config), will_resume(config)
+        _process.files.ask(with_absolute_place(config), will_resume=_process.asked[1])
+    return _process.asked[1]
+
+
+def on_commit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
+    """Call a function once the current step of a loop over `steps` can no longer be undone.
+
+    Use it for what a step must not do twice, such as to append to a file. The arguments are copied now. All calls are
+    made before the code behind an exhausted loop runs, and after ``break`` when the program ends.
+
+    Parameters
+    ----------
+    function
+        A function that can be pickled. It must not communicate with other ranks.
+    *args, **kwargs
+        Its arguments.
+    """
+    if _process.session is not None:
+        _process.session.on_commit(function, args, kwargs)
+    elif is_job_running():
+        raise UsageError("tg.on_commit is used within tg.run or a Job: there it is comm.on_commit or ctx.on_commit")
+    else:
+        _process.calls.append((function, args, kwargs))

@@ -1,0 +1,148 @@
+"""The job of a program with `taskgraph.steps`: its options, and its one task for each rank."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from taskgraph.checkpoints.inputs import ARGUMENTS
+from taskgraph.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.checkpoints.same_name import numbered
+from taskgraph.checkpoints.schedule import NEVER_S
+from taskgraph.config import Config, from_environment
+from taskgraph.errors import UsageError
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.rank.base_job import BaseJob
+from taskgraph.snapshots.hooks import ProgramHooks
+from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.system.driver_source import default_name
+from taskgraph.system.launcher import Launched, detect
+from taskgraph.system.mpi import open_communicator
+from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.watch.console.reporter import Reporter
+
+_FIXED = {
+    "num_tasks": "there is one task for each rank",
+    "tasks": "there is one task for each rank",
+    "epochs": "a loop has steps",
+    "protect_every": "a loop itself decides when its state is copied",
+    "placement": "each task stays on its rank",
+}
+
+
+class StepsJob(BaseJob):
+    """A job with as many tasks as ranks.
+
+    Attributes
+    ----------
+    hooks
+        Where the engine calls the program.
+    position
+        Returns how far the program is.
+    checkpoint_steps
+        The number of outermost steps between two checkpoints. None: a time decides.
+    """
+
+    def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
+        options = dict(options)
+        for option in _FIXED.keys() & options.keys():
+            raise UsageError(f"{option}={options[option]!r} is no option of tg.steps: {_FIXED[option]}")
+        name = options.pop("name", None) or from_environment("name", os.environ) or _name_of_script()
+        super().__init__(name, ranks, **options)
+        config = self.config
+        inputs = (ARGUMENTS,) if config.checkpoint is not None and options.get("inputs") is None else config.inputs
+        backups = min(config.backups, ranks - 1)
+        self.config = replace(config, placement="steps", epochs=None, protect_every=1, inputs=inputs, backups=backups)
+        self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
+        if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
+            self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
+        self.hooks = ProgramHooks()
+        self.position: Callable[[], JobPosition] | None = None
+
+    def program(self) -> JobDefinition:
+        """Return the configured job."""
+        return replace(super().program(), returns_result=True, hooks=self.hooks)
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return _Reporter(self.config, launched, self.position)
+
+
+class _Reporter(Reporter):
+    def failed(self, ending: Ending) -> None:
+        """Print why the job has ended, unless ``taskgraph run`` says so when it launches the job again."""
+        if not ending.lost or ending.rank is not None:
+            super().failed(replace(ending, task=None, epoch=None))  # the user knows ranks and steps
+        elif not from_environment("supervised", os.environ):
+            advice = "A program with tg.steps survives this if 'taskgraph run' starts it"
+            super().failed(replace(ending, message=f"{ending.message}. {advice}"))
+
+    def relaunched(self, number: int, decision: object) -> None:
+        """Print nothing: the loop says at which step it goes on."""
+
+
+def number_of_ranks() -> int:
+    """Return the number of processes of the launcher.
+
+    Raises
+    ------
+    UsageError
+        There are several processes, and each is an MPI world of its own.
+    """
+    launched = detect(os.environ)
+    if multiprocessing.parent_process() is not None:
+        _refuse_spawned(is_launched=launched is not None)
+    ranks = 1 if launched is None else launched.size or open_communicator().size
+    if ranks == 1 and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
+        raise UsageError(
+            f"WORLD_SIZE={os.environ['WORLD_SIZE']}, but no MPI launcher has started these processes, so taskgraph "
+            f"cannot connect them: use 'taskgraph run --torch -n {os.environ['WORLD_SIZE']}' in place of torchrun"
+        )
+    return ranks
+
+
+@cache
+def _refuse_spawned(*, is_launched: bool) -> socket.socket | None:
+    """Raise `UsageError` if a program has started its ranks by itself. The result tells its siblings of this one."""
+    claim = socket.socket(socket.AF_UNIX) if is_launched else None
+    with suppress(OSError):
+        if claim is not None:
+            claim.bind(f"\0taskgraph-{os.getuid()}-child-of-{os.getppid()}")
+        if claim is not None or "RANK" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
+            return claim
+    raise UsageError(
+        "tg.steps is used in processes that multiprocessing has started, as by mp.spawn, and taskgraph cannot start "
+        "these again. Call their function directly, as worker(int(os.environ['RANK'])), and start the ranks by "
+        "'taskgraph run --torch -n N', which sets RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
+    )
+
+
+def will_resume(config: Config) -> bool:
+    """Return whether a job finds a state when it starts.
+
+    Raises
+    ------
+    UsageError
+        Its checkpoint has another number of ranks.
+    """
+    ranks = tasks_of_checkpoint(numbered(config), also_finished=config.resume in ("require", "idempotent"))
+    if ranks not in (None, config.num_tasks):
+        raise UsageError(
+            f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now: a "
+            f"program with tg.steps needs as many as before. Start it with -n {ranks}, or afresh with resume='never'"
+        )
+    attempt = SupervisedAttempt.of(config.supervised)
+    return ranks is not None or (attempt is not None and attempt.has_state)
+
+
+def _name_of_script() -> str:
+    main = sys.modules["__main__"]
+    name = getattr(main.__spec__, "name", None) or os.path.basename(getattr(main, "__file__", "")).removesuffix(".py")
+    return default_name(name)

@@ -1,0 +1,458 @@
+"""One run of a loop over `taskgraph.steps`: its steps, its boundaries, and its way back after a failure.
+
+A restarted program passes the same loops as before. Each has a mark (`Session.marks`): a loop that had ended takes the
+state of its end, one around the saved step takes that of the start of its step, and the last one takes the saved state.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+import types
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Literal
+
+from taskgraph import trace
+from taskgraph._native.steps import Count
+from taskgraph.errors import UsageError
+from taskgraph.garbage import without_collections
+from taskgraph.ids import TaskId
+from taskgraph.outputs.relocation import Relocation
+from taskgraph.protocol.departures import BY_EXCEPTION, function_id
+from taskgraph.record.activity import counts_as
+from taskgraph.resume.clocks import is_reading
+from taskgraph.resume.edits import Merge, Start, text_of
+from taskgraph.resume.marks import Mark
+from taskgraph.snapshots.samples import Sample
+from taskgraph.state import random_state, seeds
+from taskgraph.state.adapter import full_name
+from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
+from taskgraph.state.gaps import Gap, how_to_register, note_gap
+from taskgraph.state.packed import Packed
+from taskgraph.state.walk import Refused, Unkeepable
+from taskgraph.steps_loop.items import Items
+from taskgraph.steps_loop.session import Session
+from taskgraph.steps_loop.stride import Stride
+from taskgraph.steps_loop.variables import Variables
+from taskgraph.steps_loop.working_directory import WorkingDirectory
+from taskgraph.system.invocation import moves_since
+from taskgraph.tasks.framework import LARGE_STATE
+
+_AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
+_SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
+_MANY, _MUCH = 10, 256 << 20
+"""So many runs of one loop get a warning, or two whose copies have so many bytes."""
+_EACH_A_COPY = (
+    "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
+    "If a loop lies around it, let that iterate over tg.steps too"
+)
+_KEEP = "Or list all that has to be saved, in keep=[...]"
+
+log = logging.getLogger(__name__)
+
+
+class Loop:
+    """One run of a loop.
+
+    Parameters
+    ----------
+    frame, name
+        The frame that contains the loop, and which of its loops this is.
+    keep, scratch
+        As in `taskgraph.steps`.
+    owners
+        The object of a library that makes the steps while the frame waits for it, and its further state, by path.
+
+    Attributes
+    ----------
+    count
+        The current step, and the number of steps.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        frame: types.FrameType,
+        name: str,
+        items: Items,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+        owners: Mapping[str, object] | None = None,
+    ) -> None:
+        self._session, self._frame, self._name, self._items = session, frame, name, items
+        self._keep, self._scratch, self._owners = keep, scratch, owners
+        self._line, self._head = frame.f_lineno, frame.f_lasti
+        self._place = len(session.marks)
+        outer = session.loops[-1] if session.loops else None
+        assert outer is None or isinstance(outer, Loop)
+        self._outer: Loop | None = outer
+        self._has_inner = self._is_over = False
+        self._start, self._start_of_items = b"", 0
+        self._stride = Stride(time.monotonic())
+        if outer is not None:  # its runs may be too short to measure their steps
+            self._stride = session.strides.setdefault((frame.f_code, self._head), self._stride)
+        self.count = Count(0, items.length)
+
+    def run(self) -> Iterator[Any]:
+        """Yield the items of the loop."""
+        session = self._session
+        if self._outer is not None:
+            self._outer._has_inner = True
+            if session.marks[self._outer._place] is None:  # no restart could find the way to one of these steps
+                yield from self._plain_steps()
+                return
+        session.loops.append(self)
+        session.marks.append(None)
+        try:
+            items = self._begin()
+            if items is not None:
+                yield from self._steps(items)
+                self._end()
+        except GeneratorExit:
+            self._leave()
+            raise
+        except BaseException:  # such as from a handler of the program that exits
+            session.handlers.leave_loop()
+            raise
+        finally:
+            del session.marks[self._place + 1 :]
+            session.last = session.loops[0].count
+            session.loops.remove(self)
+            session.files.written.is_listening = not session.loops
+
+    def _plain_steps(self) -> Iterator[Any]:
+        session, count = self._session, self.count
+        session.plain.append(count)
+        try:
+            for item in self._items.begin():
+                session.plain_steps += 1
+                yield item
+                count.step += 1
+        finally:
+            session.plain = [one for one in session.plain if one is not count]
+
+    def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
+        count, stride, counter = self.count, self._stride, self._session.meetings.counter
+        marks, place = self._session.marks, self._place
+        while True:
+            first = count.step
+            if self._outer is None and (every := self._session.job.checkpoint_steps):
+                stride.end_within(every - first % every)
+            self._note_progress(first, first + stride.left)
+            for item in self._items.stride(items, stride.left):
+                counter[0] += 1
+                if trace.hook is not None:
+                    self._trace()
+                yield item
+                count.step += 1
+                if marks[place] is not None:  # that of the start of this step, and those of the loops within it
+                    marks[place:], self._session.refusal = [None], None
+                if self._items.has_ended:
+                    return
+            stride.left -= count.step - first
+            if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
+                stride.left = stride.left or 1
+                return
+            if self._meet() and self._has_inner and stride.steps == 1:
+                with self._spending(self):
+                    marks[place] = self._frozen()
+
+    def _note_progress(self, reached: int, until: int) -> None:
+        session = self._session
+        if self._outer is None and session.saved is None:
+            session.files.note_progress((session.steps_before, reached), (session.steps_before, until))
+
+    def _trace(self) -> None:
+        trace.reached("state", self)
+        trace.reached("step", (self.count.step, self._session.steps_before + self._session.loops[0].count.step))
+        trace.reached("compute.begin", "step")
+
+    def _meet(self) -> bool:
+        """Meet the other ranks. Return whether the next step pays for saving the loops within it."""
+        session, stride = self._session, self._stride
+        if session.saved is not None:  # this loop runs again, on the way to the saved step
+            stride.left = stride.steps
+            return False
+        took_s = time.monotonic() - stride.began
+        pays = stride.pays_for_inner(took_s, session.loss_limit.period_s)
+        took_s, is_due, pays = session.meet(f"in {self._name}", took_s, pays_for_inner=pays)
+        if is_due:
+            self._measure()
+            session.take_boundary(self._take)
+        if session.job.config.check is None:
+            stride.next(took_s, time.monotonic(), session.loss_limit.period_s)
+        else:
+            stride.left = 1
+        return pays
+
+    @counts_as("saving")
+    def _measure(self) -> None:
+        if self._session.job.config.watch:
+            with self._spending(None):
+                self._session.watched.sizes.update(self._state.sizes)
+
+    @contextmanager
+    def _spending(self, around: Loop | None) -> Iterator[None]:
+        """Count some work against the time for snapshots, and as a cost of the loops within `around`."""
+        began = time.monotonic()
+        yield
+        spent_s = time.monotonic() - began
+        self._session.spent_s += spent_s
+        if around is not None:
+            around._stride.inner_s += spent_s
+
+    # ---- the begin ----
+
+    def _begin(self) -> Iterator[Any] | None:
+        """Return the items that are still to come. None: the loop had ended."""
+        session, saved = self._session, self._session.saved
+        if session.refusal is not None:
+            raise session.refusal
+        if self._outer is None:
+            session.files.begin_loop()
+            self._warn_of_many()
+        with self._spending(self._outer):
+            self._directory = WorkingDirectory()
+            nbytes = self._find_state()
+        steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
+        is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
+        if saved is not None and self._place > len(saved.marks):
+            raise UsageError(f"the program comes to more loops than the first time, such as {self._name}; {_AFRESH}")
+        items: Iterator[Any] | None
+        if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place]) is not None:
+            items = self._resume(mark)
+            has_inner = mark.has_inner or self._place < len(saved.marks)
+            if self._place == len(saved.marks):
+                session.arrive()
+                self._directory.settle()
+            if items is not None and (has_inner or not is_large or not mark.state.pickled):
+                session.marks[self._place] = self._frozen() if mark.state.pickled else self._as_made()
+        else:
+            items = self._items.begin()
+            if saved is not None:  # it had no mark, so it runs again as a whole, with the loops within it
+                return items
+            take = self._as_made if is_large else self._take
+            if not self._place:
+                self._measure()
+                session.take_boundary(take)
+            with self._spending(self._outer):  # the first step may contain a loop
+                session.marks[self._place] = self._as_made() if is_large else self._frozen()
+        self._stride.began = time.monotonic()
+        return items
+
+    @counts_as("saving")
+    def _find_state(self) -> int:
+        """Search the variables, and return the size of the state."""
+        session, saved = self._session, self._session.saved
+        with self._refusals(), without_collections():
+            iterator = self._items.as_state()
+            self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
+            self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
+            nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
+            if saved is None and not self._place:
+                session.claim(nbytes + self._state.growth().certain)
+            self._start = Start.of((), self._state).encode()
+            for gap in self._state.gaps():
+                note_gap(gap)
+        return nbytes
+
+    def _warn_of_many(self) -> None:
+        runs = [one for one in self._session.marks[-10 * _MANY :] if one is not None and one.loop == self._name]
+        is_much = len(runs) > 1 and sum(one.state.nbytes for one in runs) >= _MUCH
+        if (len(runs) >= _MANY or is_much) and self._session.meetings.rank == 0:
+            self._session.warn_once(self._name, _EACH_A_COPY.format(line=self._line))
+
+    def _resume(self, mark: Mark) -> Iterator[Any] | None:
+        """Restore the state of a mark, and return the items from its step on."""
+        if mark.loop != self._name:
+            raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
+        assert self._session.saved is not None
+        moves = moves_since(self._session.saved.origin.get("temporary", {}), os.environ)
+        self._items.moves_back = [Relocation(new, old).copy for old, new in moves.items()]
+        self._items.align(mark.items)
+        now = self.count.steps = self._items.length
+        if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
+            at = "over" if mark.step is None else f"at step {mark.step}"
+            raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
+        edit = self._session.edit
+        is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
+        has_iterator = bool(mark.iterator) and self._state.iterator is not None and not is_other
+        if mark.iterator and not has_iterator:
+            self._state.skip_iterator()
+        items = None if mark.step is None else self._items.resume(0 if has_iterator else mark.step, mark.items)
+        if mark.step and not has_iterator:
+            self._compare_items(mark)
+        self._items.moves_back = []
+        self._directory.restore(mark.directories, edit, moves)
+        if mark.state.pickled:
+            with self._refusals(), self._state.places_kept():
+                self._restore(mark, [Relocation(old, new) for old, new in moves.items()])
+        if has_iterator and items is not None:
+            items, self._items.last = self._state.iterator, mark.last_item
+        random_state.restore(mark.random)
+        self.count.step = (now or 0) if mark.step is None else mark.step
+        if items is None:
+            self._session.marks[self._place] = self._frozen(is_over=True)
+        return items
+
+    def _compare_items(self, mark: Mark) -> None:
+        """Say what follows if the items were drawn again, up to the step of a mark."""
+        subject = f"the items of the loop in line {self._line}"
+        if self._start_of_items and self._session.meetings.rank == 0:
+            log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
+        if mark.last_item and self._items.last and mark.last_item not in (self._items.last, self._items.last_as_saved):
+            why = f"drawn again, and item {mark.step} is another one than the first time"
+            note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
+
+    def _restore(self, mark: Mark, moves: list[Relocation]) -> None:
+        """Restore the values. Paths follow the temporary directories in `moves`, and a run that was copied."""
+        assert self._session.saved is not None
+        of_run = self._session.files.relocation(self._session.saved.outputs)
+        if of_run is not None:
+            moves = [of_run, *moves]
+        for move in moves:
+            mark = mark._replace(start=move.start(mark.start, self._state))
+        self._restore_values(mark)
+        for move in moves:
+            move.variables(self._state)
+
+    def _restore_values(self, mark: Mark) -> None:
+        session, edit = self._session, self._session.edit
+        start = Start.decode(mark.start)
+        began, fresh = start.values or {}, Start.decode(self._start).values or {}
+        steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)
+        if edit is not None and edit.environment and not edit.is_forced:
+            inputs = tuple(f"the environment variable {name} differs" for name in edit.environment)
+            Merge(self._state, start, steps).refuse_other_case(inputs, only_numbers=True)
+        if edit is not None and edit.is_edited and (merge := Merge(self._state, start, steps)):
+            if edit.inputs:
+                merge.refuse_other_case(edit.inputs)
+            drawn: Literal["refuse", "keep"] = "keep" if session.job.config.resume == "keep" else "refuse"
+            may_be_drawn = not edit.is_forced and (session.has_drawn or seeds.has_unseeded_generator())
+            changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn if may_be_drawn else None)
+            if changes and session.meetings.rank in edit.listing:
+                session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
+            return
+        self._state.restore(mark.state, needs_all=False)
+        self._start = mark.start  # the saved values count, also as those with which the loop began
+        if self._outer is None and (stale := self._stale(began, fresh)):
+            session.stale += [one for one in stale if one not in session.stale]
+
+    def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
+        """Describe the numbers and texts that the loop has not changed, and that are different in this run."""
+        differing = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
+        differing = [path for path in differing if not path.startswith(tuple(self._owners or ()))]  # not the user's
+        entries = self._state.entries() if differing else {}
+        return [
+            f"{path} is {began[path][2]}, not {fresh[path][2]}" if began[path][2] and fresh[path][2] else path
+            for path in differing
+            if path in entries and entries[path].digest == began[path][0] and not is_reading(entries[path].slot.value)
+        ]
+
+    # ---- the end ----
+
+    def _end(self) -> None:
+        """Go on after the last step."""
+        session, saved = self._session, None
+        can_go_on = self._items.can_go_on and self.count.step == self.count.steps
+        self._is_over = True
+        trace.reached("state", self)
+        if session.saved is None:
+            is_last, place = self._outer is None, f"at the end of {self._name}"
+            if session.meet(place, 0.0, needs_boundary=is_last or session.has_calls, is_last=is_last)[1]:
+                saved = session.take_boundary(lambda: self._take(is_over=not can_go_on), is_end=True)
+            self._note_progress(sys.maxsize - 1, sys.maxsize)  # the code after the loop is over when the next one is
+        self._note_end(saved, can_go_on=can_go_on)
+
+    def _leave(self) -> None:
+        """Go on after ``break``, ``return`` or an exception. Other ranks may not, so this does not communicate."""
+        self._session.marks[self._place] = None
+        self._session.handlers.leave_loop()
+        if self._owners:  # by an exception
+            return
+        code, offset = self._frame.f_code, self._frame.f_lasti
+        last = last_exit(code, self._head) if is_left_on_purpose(code, offset) else BY_EXCEPTION
+        self._session.meetings.leave(function_id(code.co_filename, code.co_name), self._frame.f_lineno or 0, last)
+        is_break = is_left_as_at_its_end(code, self._head, offset)
+        if is_break and not self._session.is_over:
+            self.count.step += 1
+            self._note_end(None, can_go_on=False)
+
+    @counts_as("saving")
+    def _note_end(self, saved: Mark | None, *, can_go_on: bool) -> None:
+        """Keep the last state for the way to later loops. `saved` is that state, if a boundary has just taken it."""
+        session = self._session
+        try:
+            with self._spending(self._outer):
+                mark = self._take(is_over=True) if saved is None else self._mark(saved.state, is_over=True)
+                mark = mark.frozen() if self._outer else session.frozen_at_end(mark, is_saved=saved is not None)
+            session.marks[self._place] = mark
+        except UsageError as error:  # it matters only if there is another loop
+            mark, session.refusal = None, error
+        if self._outer is None:
+            session.note_end(mark and mark._replace(step=self.count.step), can_go_on=can_go_on)
+            session.steps_before += self.count.step
+
+    @counts_as("saving")
+    def _take(self, *, is_over: bool = False) -> Mark:
+        """Return the mark of this loop as it is now. Its arrays are those of the program."""
+        with self._refusals():
+            state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
+        return self._mark(state, is_over=is_over)
+
+    @counts_as("saving")
+    def _frozen(self, *, is_over: bool = False) -> Mark:
+        return self._take(is_over=is_over).frozen()
+
+    def _as_made(self) -> Mark:
+        """Return the mark of a loop that has made no step. Its state is whatever the code before it makes."""
+        return self._mark(Packed())
+
+    def _mark(self, state: Packed, *, is_over: bool = False) -> Mark:
+        step, place = None if is_over else self.count.step, self._items.place() if self._start else b""
+        random = random_state.take()
+        iterator = self._start_of_items if state.pickled and self._state.iterator is not None else 0
+        mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
+        return mark._replace(last_item=self._items.last, iterator=iterator, directories=self._directory.take())
+
+    def gap_of(self, error: UsageError) -> Gap:
+        """Return why the boundaries are put off, given the error of the last one."""
+        cause, effect = error.__context__, "so the steps are no longer saved"
+        if isinstance(cause, Refused) and (found := self._state.culprit(cause.path)):
+            why = f"an object of class {full_name(found[1])} without a pickle, made by a step, {effect}"
+            return Gap(found[0], why, how_to_register(found[1], is_made_in_loop=True), is_lossy=False)
+        path = cause.path if isinstance(cause, Unkeepable) else "the state"
+        return Gap(path, f"impossible to save, {effect}", str(cause or error), is_lossy=False)
+
+    @contextmanager
+    def _refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except Unkeepable as error:
+            more = f". {_KEEP}" if isinstance(error, Refused) and self._keep is None else ""
+            if more and hasattr(self, "_state") and (culprit := self._state.culprit(error.path)):
+                more += f". The cause is {culprit[0]}. {how_to_register(culprit[1])}"
+            raise UsageError(f"the loop over tg.steps in line {self._line}: {error}{more}") from None
+
+    # ---- for `taskgraph check` ----
+
+    def place(self) -> tuple[TaskId, str]:
+        """Return the task, and the step that comes next."""
+        session = self._session
+        where = ", ".join(f"step {loop.count.step}" for loop in session.loops)
+        where += f" (line {self._line}, after {session.steps_before} outer steps)" * (self._place > 0)
+        return session.meetings.rank, f"{where}, the end" if self._is_over else where
+
+    def samples(self) -> Mapping[str, Sample]:
+        """Return each value that the loop saves, by path."""
+        return {
+            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
+            for path, one in self._state.entries().items()
+        }
+
+    def copy(self) -> int:
+        """Copy the state, and return its size in bytes."""
+        return self._take().frozen().state.nbytes

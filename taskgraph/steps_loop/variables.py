@@ -1,0 +1,402 @@
+"""The state of a loop over `taskgraph.steps`: the variables of all functions around it, and those of modules.
+
+A process has one task, so nothing is shared, and a variable of a module is saved like any other.
+"""
+
+from __future__ import annotations
+
+import collections
+import inspect
+import io
+import random
+import types
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+import numpy as np
+
+from taskgraph.errors import UsageError
+from taskgraph.state import holdings
+from taskgraph.state.adapter import full_name, libraries, load_adapters
+from taskgraph.state.attributes import ATOMS, attributes_of, is_found_by_name
+from taskgraph.state.by_name import named_in_texts
+from taskgraph.state.constants import note_constants
+from taskgraph.state.covered import cover
+from taskgraph.state.cpython.flow import code_within, live_after
+from taskgraph.state.directories import InSharedDirectory
+from taskgraph.state.entries import Entry, Slot, assign, entries_of, is_ours
+from taskgraph.state.gaps import Gap, how_to_register
+from taskgraph.state.globals import Globals
+from taskgraph.state.kinds import can_be_pickled
+from taskgraph.state.origin import is_of_program
+from taskgraph.state.outside import Outside
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import NO_TASK, StatePickler
+from taskgraph.state.snapshot import Found, LoopState, SavedState
+from taskgraph.state.walk import Among, Rules, Unkeepable, walk
+from taskgraph.steps_loop.dry_run import unrestorable_among, views_among
+from taskgraph.steps_loop.left_out import places_kept, without_place
+from taskgraph.steps_loop.opaque import opaque_among
+
+_PLAIN = (
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    type(None),
+    np.generic,
+    np.random.Generator,
+    np.random.RandomState,
+    random.Random,
+)
+"""Variables of these types are saved although ``keep=`` does not name them."""
+
+
+_ITEMS = "the items of the loop"
+_MOST_LATE = 64 << 20
+"""What no variable leads to is saved only up to so many bytes."""
+
+
+class Variables(LoopState):
+    """The variables that the program reads later, and all objects that they lead to.
+
+    Parameters
+    ----------
+    frame
+        The frame that contains the loop.
+    keep
+        The only objects to save, apart from numbers, texts and generators of random numbers. None: all.
+    scratch
+        The names of variables to leave out.
+    iterator
+        What the loop iterates over, if its position is state.
+    owners
+        The object of a library that makes the steps, and others that its adapter names, by path.
+
+    Raises
+    ------
+    UsageError
+        No variable leads to an object of `keep`, or none has a name of `scratch`.
+    Unkeepable
+        An object can neither be restored in place nor pickled.
+    """
+
+    def __init__(
+        self,
+        frame: types.FrameType,
+        keep: Sequence[object] | None,
+        scratch: Collection[str],
+        iterator: object = None,
+        owners: Mapping[str, object] | None = None,
+    ) -> None:
+        self._frames = _frames_of(frame)
+        self._scratch = frozenset(scratch)
+        self._kept: list[Slot] | None = None
+        self._items = [iterator]  # a restore fills the list, and may put a copy into it
+        self._late: dict[str, object] = {} if iterator is None or keep is not None else {_ITEMS: self._items}
+        self._skips_items = False
+        self._left_out = {}
+        self._is_owned = bool(owners)
+        self._nameless = [Slot(path, one) for path, one in (owners or {}).items()]
+        load_adapters()
+        note_constants()
+        self._used = self._used_by_functions(keeps_all=keep is None)
+        self._look_for_scratch()
+        if keep is not None:
+            self._kept = self._slots_of(keep)
+        super().__init__(self._frames)
+        # The code before the loop may draw numbers without a seed, so only what cannot be restored is left to it.
+        self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
+
+    # ---- which variables there are ----
+
+    def _used_by_functions(self, *, keeps_all: bool) -> list[Slot]:
+        """Return the variables of modules and classes that functions may use, without their values."""
+        used = Globals(str(self._frames[0].f_globals.get("__name__")))
+        for frame in self._frames:
+            for code in code_within(frame.f_code) if _is_module(frame) else [frame.f_code]:
+                used.add_code(code, frame.f_globals)
+        values = [one.value for one in (*self._of_frames(), *self._nameless)]
+        for _ in range(2):  # objects lead to methods, and these to further variables
+            shared = used.values()
+            roots = [Slot(str(at), one) for at, one in enumerate([*values, *shared.values()])]
+            reached = [one.slot.value for one in entries_of(roots, {}, digests=False).values()]
+            used.add_functions(reached)
+            if used.values().keys() == shared.keys():
+                break
+        cover(reached)
+        for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
+            used.add_module(module)
+        self.outside = Outside(unlocks_arrays=used.unlocks_arrays)
+        slots, changed = [], used.changed()
+        for path, (names, name) in used.shared.items():
+            if isinstance(names, dict) and name:
+                slots.append(Slot(self._path(names, name), None, names, name))
+            elif name and (cls := used.classes.get(path.removesuffix(f".{name}"))) is not None:
+                slots.append(Slot(path, None, cls, name))
+            elif not name and names[name] and not isinstance(names[name], tuple):  # a cell, or a function's attributes
+                slots.append(Slot(path, names[name]))
+            elif not name and keeps_all and _may_change(path, names[name], changed):
+                self._late[path] = names[name]
+        modules = {id(names): names for names in used.functions.values()}.values()
+        return slots + [Slot(self._path(one, name), None, one, name) for one in modules for name in used.assigned()]
+
+    def _path(self, names: Mapping[str, Any], name: str) -> str:
+        """Return the path of a variable of a module."""
+        if names is not self._frames[0].f_globals:
+            return f"global {names.get('__name__')}.{name}"
+        return name if _is_module(self._frames[0]) else f"global {name}"
+
+    def _of_frames(self) -> Iterator[Slot]:
+        for of, frame in self._named_frames():
+            values, alive = frame.f_locals, live_after(frame.f_code, frame.f_lasti)
+            for name in sorted((alive | named_in_texts(frame, alive)).intersection(values)):
+                if _is_module(frame):
+                    yield Slot(self._path(values, name), values[name], frame.f_globals, name)
+                else:
+                    yield Slot(name + of, values[name], frame, name)
+
+    def _slots(self) -> dict[str, Slot]:
+        """Return the variables of the state as they are now, by path."""
+        found = {one.path: one for one in (*self._of_frames(), *_read(self._used), *self._nameless)}
+        found = {path: found[path] for path in sorted(found, key=lambda path: (" " in path, path))}
+        found = {path: one for path, one in found.items() if one.key not in self._scratch and _is_state(one)}
+        if self._kept is None:
+            return found
+        plain = {path: one for path, one in found.items() if issubclass(type(one.value), _PLAIN)}
+        return plain | {one.path: one for one in (*_read(self._kept), *self._nameless)}
+
+    def _variables(self) -> dict[str, object]:
+        hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
+        return {path: one.value for path, one in self._slots().items()} | hidden | holdings.variables()
+
+    def _find(self, roots: Mapping[str, object]) -> Found:
+        """Add the objects that only `_late` leads to, if these can be saved. Checkpoints name others by their paths."""
+        found = super()._find(roots)
+        for path, value in list(self._late.items()):
+            if (more := _beyond(found, path, value)) is None:
+                del self._late[path]
+            else:
+                found |= more
+        return found
+
+    def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
+        own = {path: one for path, one in variables.items() if path not in libraries.globals}
+        return super()._fingerprint(own, hashed)
+
+    def _look_for_scratch(self) -> None:
+        known = {name for frame in self._frames for name in (*frame.f_code.co_varnames, *frame.f_locals)}
+        known |= {name for frame in self._frames for name in (*frame.f_code.co_names, *frame.f_globals)}
+        for name in sorted(self._scratch - known - {one.key for one in self._used}):
+            raise UsageError(f"scratch=[{name!r}]: the program has no variable of this name")
+
+    def _slots_of(self, keep: Sequence[object]) -> list[Slot]:
+        """Return all variables, attributes and items that refer to some objects. A list stands for its items."""
+        entries, slots = entries_of(self._slots().values(), {}, digests=False), {}
+        for at, value in enumerate(keep):
+            found = [one.slot for one in entries.values() if one.slot.value is value]
+            if not found and isinstance(value, np.ndarray) and not value.flags.owndata:  # as a property returns it
+                self._nameless.append(Slot(f"keep[{at}]", value))
+                continue
+            if issubclass(type(value), ATOMS):  # equal numbers may be one object; of variables they are saved anyway
+                found = [one for one in found if one.holder is not None]
+            elif not found:
+                raise UsageError(
+                    f"keep[{at}] is a {type(value).__name__} that no variable leads to, or none that is read later: "
+                    "give it a name, or keep the object that has it"
+                )
+            for slot in found:
+                while slot.holder is None and slot.parent:
+                    slot = entries[slot.parent].slot
+                slots[slot.path] = slot
+        return list(slots.values())
+
+    # ---- what a snapshot misses ----
+
+    def gaps(self) -> Iterator[Gap]:
+        """Yield what a restore would not bring back, as far as can be told before the first step."""
+        yield from opaque_among(self._found)
+        entries = self._places().values()
+        yield from unrestorable_among(entries)
+        yield from views_among(entries)
+
+    def culprit(self, path: str) -> tuple[str, type] | None:
+        """Return the innermost object that cannot be saved, with its path, given that of one around it."""
+        entries = self._places()
+        if path not in entries:
+            return None
+        inner = collections.defaultdict[str, list[Slot]](list)
+        for one in entries.values():
+            inner[one.slot.parent].append(one.slot)
+        slot = entries[path].slot
+        while failing := next((one for one in inner[slot.path] if not can_be_pickled(one.value, self._dump)), None):
+            if type(failing.value).__name__ == "SwigPyObject":  # the program knows only its proxy
+                break
+            slot = failing
+        return slot.path, type(slot.value)
+
+    def _why_different(self, path: str) -> str:
+        if path in self._first:
+            return "a read-only array is not saved, and the code before the loop has made it with other values"
+        value = self._found[path][0] if path in self._found else self._variables().get(path)
+        cls = type(value)
+        remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_register(cls)}"
+        return f"its copy in the snapshot was not exact{remedy}"
+
+    def _places(self) -> dict[str, Entry]:
+        return entries_of(self._slots().values(), self._all_paths(), digests=False)
+
+    def places_kept(self) -> AbstractContextManager[None]:
+        """Return a context for a restore, after which no place lacks its scratch object."""
+        return places_kept(self, self._places)
+
+    # ---- the iterator of the loop ----
+
+    @property
+    def iterator(self) -> Any:
+        """What the loop iterates over, or None if that is not saved."""
+        return self._items[0] if _ITEMS in self._late and not self._skips_items else None
+
+    def skip_iterator(self) -> None:
+        """Neither save nor restore the iterator from now on."""
+        self._skips_items = True
+
+    def _is_same(self, path: str, value: Any) -> bool:
+        return (self._skips_items and path.startswith(_ITEMS)) or super()._is_same(path, value)
+
+    # ---- what `LoopState` does for the variables of functions only ----
+
+    def take(self, *, is_readable: bool = False) -> Packed:
+        """Return the state as it is now. If an adapter is collective, all ranks call this."""
+        shared = [(value, kind) for value, kind in self._found.values() if isinstance(kind, InSharedDirectory)]
+        try:
+            for value, kind in shared:
+                kind.write_together(value)
+            return self._take(is_readable=is_readable)
+        finally:
+            for _, kind in shared:
+                kind.written.clear()
+
+    def _take(self, *, is_readable: bool) -> Packed:
+        """Return the state. An iterator that cannot be saved is left out from now on."""
+        left_out = self._left_out = dict[int, object]()
+        try:
+            state = super().take(is_readable=is_readable)
+        except Unkeepable as error:
+            if self.iterator is None or not error.path.startswith(_ITEMS):
+                raise
+            self.skip_iterator()
+            return self._take(is_readable=is_readable)
+        finally:
+            self._left_out = {}
+        if left_out and (lost := without_place(left_out, self._places(), self._all_paths())):
+            name = full_name(type(lost[1]))
+            raise Unkeepable(
+                lost[0],
+                f"a scratch {name} without a pickle, in a place that the code before the loop does not make: "
+                f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
+            )
+        return state
+
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path."""
+        return entries_of(self._slots().values(), self._all_paths())
+
+    def assign(self, slot: Slot, value: object) -> None:
+        """Let a variable, an attribute or an item refer to a value."""
+        if isinstance(slot.holder, type):
+            if vars(slot.holder).get(slot.key) is not value:
+                setattr(slot.holder, slot.key, value)
+        else:
+            super().assign(slot, value)
+
+    def apply(self, saved: SavedState) -> None:
+        """Fill the objects in place, and assign the variables. What the program does not have is left out."""
+        variables = {path: one for path, one in saved.variables.items() if path not in self._scratch}
+        contents = [one for one in saved.contents if not (self._skips_items and one[0].startswith(_ITEMS))]
+        if self._is_owned:  # the frame has called the library since, so what it no longer needed is needed now
+            saved = saved._replace(deleted=[])
+        super().apply(saved._replace(variables=variables, contents=contents))
+        modules = [frame for frame in self._frames if _is_module(frame)]
+        slots = [
+            Slot(self._path(one.f_globals, name), None, one.f_globals, name)
+            for one in modules
+            for name in one.f_code.co_names
+        ]
+        for slot in (*slots, *self._used):
+            if slot.path in variables and slot.key not in self._scratch:
+                self.assign(slot, variables[slot.path])
+            elif slot.path in saved.deleted and isinstance(slot.holder, dict):
+                slot.holder.pop(slot.key, None)
+        for path in libraries.globals.keys() & variables.keys():
+            libraries.globals[path].kind.fill(libraries.globals[path], variables[path])
+        for slot in self._kept or ():
+            if slot.parent and slot.path in variables:
+                assign(slot.holder, slot.key, variables[slot.path])
+
+
+def function_in(frame: types.FrameType) -> types.FunctionType:
+    """Return a function that does nothing, and belongs to the module of a frame. It stands for the program."""
+    return types.FunctionType((lambda: None).__code__, frame.f_globals)
+
+
+def _frames_of(frame: types.FrameType) -> list[types.FrameType]:
+    """Return a frame, and those of its callers that belong to the program."""
+    frames, caller = [frame], frame.f_back
+    while caller is not None:
+        frames += [caller] * is_of_program(caller.f_globals.get("__name__"))
+        caller = caller.f_back
+    return frames
+
+
+def _beyond(found: Found, path: str, value: object) -> Found | None:
+    """Return the objects that only a value leads to. None: they cannot be saved, or are too large."""
+    paths = {id(one): at for at, (one, _) in found.items()}
+    try:
+        more: Found = {at: (one, kind) for at, one, kind in walk({path: value}, Rules(), known=Among(paths))}
+        paths |= {id(one): at for at, (one, _) in more.items()}
+        stream, large = io.BytesIO(), list[Any]()
+        pickler = StatePickler(stream, paths, NO_TASK, large, is_state=True)
+        pickler.dump([kind.borrow(one) for one, kind in more.values()])
+    except Exception:  # pickle raises errors of any type
+        return None
+    is_small = Packed(stream.getvalue(), tuple(large)).nbytes <= _MOST_LATE
+    return more if is_small and not any(opaque_among(more)) else None
+
+
+def _may_change(path: str, value: Any, changed: Container[str]) -> bool:
+    """Return whether a step may change the default arguments of a function, or give it a first attribute."""
+    function, _, part = path.rpartition(".")
+    if part == "__dict__":
+        return function.rpartition(" ")[2].rpartition(".")[2] in changed
+    return isinstance(value, tuple) and any(isinstance(one, list | dict | set | np.ndarray) for one in value)
+
+
+def _is_module(frame: types.FrameType) -> bool:
+    return not frame.f_code.co_flags & inspect.CO_OPTIMIZED
+
+
+def _read(slots: Sequence[Slot]) -> Iterator[Slot]:
+    """Yield those of some slots that have a value, with the value that they have now."""
+    for slot in slots:
+        holder = slot.holder
+        if holder is None:
+            yield slot
+            continue
+        if isinstance(holder, types.FrameType):
+            holder = holder.f_locals
+        elif not isinstance(holder, dict):
+            holder = vars(holder) if isinstance(holder, type) else attributes_of(holder)
+        if slot.key in holder:
+            yield slot._replace(value=holder[slot.key])
+
+
+def _is_state(slot: Slot) -> bool:
+    """Return False for what ``import``, ``def`` and ``class`` have bound in a module, and for Python's own names."""
+    if isinstance(slot.holder, types.FrameType | None):
+        return not is_ours(slot.value)
+    is_defined = issubclass(type(slot.value), type | types.FunctionType | types.BuiltinFunctionType)
+    is_defined = is_defined and slot.value.__name__ == slot.key
+    return not (is_defined or is_found_by_name(slot.value) or slot.key.startswith("__") or is_ours(slot.value))

@@ -1,0 +1,96 @@
+"""Say whether a job is protected. All ranks know the same gaps, and rank 0 prints them."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable
+
+from taskgraph.errors import UsageError
+from taskgraph.notices import say
+from taskgraph.state.gaps import GAPS, Gap
+from taskgraph.steps_loop.meetings import Meetings
+
+MOST = 8
+"""A job names so many gaps."""
+
+
+class Protection:
+    """What a job knows of its gaps.
+
+    Parameters
+    ----------
+    is_strict
+        Whether a gap is an error.
+
+    Attributes
+    ----------
+    gaps
+        Those of all ranks, by subject. Other threads may read it, so it is replaced and never changed.
+    lost
+        The subjects that a resume has gone without.
+    """
+
+    def __init__(self, meetings: Meetings, *, is_strict: bool) -> None:
+        self._meetings, self._is_strict = meetings, is_strict
+        self.gaps: dict[str, Gap] = {}
+        self.lost: tuple[str, ...] = ()
+
+    @property
+    def has_news(self) -> bool:
+        """Whether this rank has a gap that the others do not know."""
+        return len(self.gaps) < MOST and not GAPS.keys() <= self.gaps.keys()
+
+    @property
+    def lossy(self) -> tuple[str, ...]:
+        """The subjects that a snapshot lacks."""
+        return tuple(one.subject for one in self.gaps.values() if one.is_lossy)
+
+    def share(self, *, may_raise: bool = True) -> None:
+        """Tell each other the news. All ranks call this.
+
+        Raises
+        ------
+        UsageError
+            There is a gap, and the job is strict.
+        """
+        rank = self._meetings.rank
+        while (first := -self._meetings.meet("at a gap", -rank if self.has_news else -math.inf)[0]) < math.inf:
+            own = [one for one in GAPS.values() if one.subject not in self.gaps][: MOST - len(self.gaps)]
+            news = [Gap(*one) for one in json.loads(self._meetings.broadcast(json.dumps(own), int(first)))]
+            self.gaps = self.gaps | {one.subject: one for one in news}
+            if self._is_strict and may_raise:
+                raise UsageError(f"NOT PROTECTED, and the job is strict: {news[0]}")
+            self._say(f"NOT PROTECTED: {one}" for one in news)
+
+    def saved(self) -> None:
+        """Note that a boundary has succeeded. All ranks call this."""
+        for subject in [one.subject for one in GAPS.values() if not one.is_lossy]:
+            del GAPS[subject]
+        if len(self.lossy) < len(self.gaps):
+            self.gaps = {subject: self.gaps[subject] for subject in self.lossy}
+            self._say(["the job is saved again"])
+
+    def resumed(self, lost: Iterable[str]) -> None:
+        """Note what the state lacks that the job has resumed from."""
+        self.lost = tuple(dict.fromkeys(lost))[:MOST]
+        self._say(self._of_result())
+
+    def brief(self) -> list[str]:
+        """Return a line for each gap, without its remedy."""
+        return [f"{one.subject} is {one.why}" for one in self.gaps.values()] + self._why_wrong()
+
+    def sum_up(self) -> None:
+        """Print the last lines of the job."""
+        self._say([f"NOT PROTECTED: {one.subject} is {one.why}" for one in self.gaps.values()] + self._of_result())
+
+    def _why_wrong(self) -> list[str]:
+        without = f"the job has resumed without the state of {', '.join(self.lost)}: the result may be wrong"
+        return [without] * bool(self.lost)
+
+    def _of_result(self) -> list[str]:
+        return [f"NOT PROTECTED: {text}" for text in self._why_wrong()]
+
+    def _say(self, lines: Iterable[str]) -> None:
+        if self._meetings.rank == 0:
+            say(*lines)

@@ -1,0 +1,215 @@
+"""The MPI launcher that started this process: its family, its processes, and its fault tolerance.
+
+This module reads only the environment and ``/proc``, so it works before MPI starts.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from taskgraph.config import from_environment
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
+from taskgraph.system.processes import Process, ancestors, children, name
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Launched:
+    """What the environment says about the launcher of this rank.
+
+    Attributes
+    ----------
+    size
+        Number of ranks; None if the environment does not contain it.
+    launcher
+        The name of the launcher's family, for messages.
+    """
+
+    size: int | None
+    launcher: str
+
+
+class _Family(NamedTuple):
+    launcher: str
+    """Its name for people."""
+    rank: str
+    """The variable with the number of the rank."""
+    size: str | None
+    """The variable with the number of ranks; None: there is none."""
+    also: tuple[str, ...] = ()
+    """Other variables that have to be set, because another family has the first two as well."""
+
+
+# The first family whose variables are all set counts. SLURM_PROCID is not used, because batch scripts have it too.
+_FAMILIES = (
+    _Family("Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    _Family("MVAPICH", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
+    _Family("MPICH or Intel MPI", "PMI_RANK", "PMI_SIZE", also=("MPI_LOCALRANKID",)),  # their Hydra
+    _Family("PMI", "PMI_RANK", "PMI_SIZE"),  # srun --mpi=pmi2
+    _Family("srun --mpi=pmix", "PMIX_RANK", "SLURM_STEP_NUM_TASKS"),
+    _Family("PMIx", "PMIX_RANK", None),
+)
+
+# The kernel truncates command names to 15 characters.
+_LAUNCHERS = frozenset(
+    command[:15]
+    for command in (
+        "mpirun",
+        "mpiexec",
+        "mpiexec.hydra",
+        "mpiexec.gforker",
+        "mpirun.openmpi",
+        "mpiexec.openmpi",
+        "mpirun.mpich",
+        "mpiexec.mpich",
+        "orterun",
+        "orted",
+        "oshrun",
+        "prterun",
+        "prterun-bin",
+        "prun",
+        "prte",
+        "prted",
+        "hydra_pmi_proxy",
+        "hydra_bstrap_proxy",
+        "pmi_proxy",
+        "slurmstepd",
+    )
+)
+
+_RANKS_HERE = re.compile(rb"(?:^|\0)OMPI_COMM_WORLD_LOCAL_SIZE=(\d+)\0")
+
+LAUNCHERS_OWN = ("PMIX_", "PMI_", "OMPI_", "PRTE_", "HYDRA_", "HYDI_", "MPIR_CVAR_", "I_MPI_")
+"""Prefixes of the variables that a launcher sets for its ranks, or a user for MPI. MPI would treat any process that
+inherits them as a rank, and the launcher would wait for it."""
+
+
+def detect(environ: Mapping[str, str]) -> Launched | None:
+    """Return the launcher that started this process as a rank, or None.
+
+    Parameters
+    ----------
+    environ
+        Usually ``os.environ``.
+
+    Returns
+    -------
+    Launched or None
+        None for a plain ``python driver.py``, even in a Slurm batch script.
+    """
+    for family in _FAMILIES:
+        needed = [variable for variable in (family.rank, family.size, *family.also) if variable is not None]
+        if not all(environ.get(variable, "").isdigit() for variable in needed):
+            continue
+        return Launched(size=None if family.size is None else int(environ[family.size]), launcher=family.launcher)
+    return None
+
+
+def rank_in(environ: Mapping[str, str]) -> int | None:
+    """Return the number of the rank that has an environment, or None."""
+    return next((int(environ[one.rank]) for one in _FAMILIES if environ.get(one.rank, "").isdigit()), None)
+
+
+def launchers(process: Process) -> tuple[Process, ...]:
+    """Return the launcher processes on this machine that started a rank, the nearest first.
+
+    Scripts and tools may run between the rank and its launcher. Several launcher processes may follow each other: a
+    daemon or proxy, ``mpiexec``, and a script that started it. Their ancestors do not belong to the job. The result is
+    empty if there is no launcher.
+    """
+    found: list[Process] = []
+    for ancestor in ancestors(process):
+        if name(ancestor) in _LAUNCHERS:
+            found.append(ancestor)
+        elif found:
+            break
+    return tuple(found)
+
+
+def has_lost_rank(pid: int) -> bool:
+    """Return True if some of the ranks that a launcher of Open MPI has started on this machine have ended.
+
+    Each rank has the number of all of them in its environment.
+    """
+    numbers = []
+    for child in children(pid):
+        with suppress(OSError):  # it has just ended
+            found = _RANKS_HERE.search(Path(f"/proc/{child.pid}/environ").read_bytes())
+            numbers += [int(found[1])] if found else []
+    return len(numbers) < max(numbers, default=0)
+
+
+def terminal(process: Process) -> bool:
+    """Return True if the standard error of a process is a terminal, judged by its link in ``/proc``.
+
+    Launchers connect their ranks to pipes, so only the launcher itself may have the user's terminal.
+    """
+    try:
+        target = os.readlink(f"/proc/{process.pid}/fd/2")
+    except OSError:
+        return False
+    return target == "/dev/console" or target.startswith(("/dev/pts/", "/dev/tty"))
+
+
+_ULFM = "OMPI_MCA_mpi_ft_enable"
+"""``mpirun --with-ft ulfm`` sets it in each rank."""
+
+
+def survives(environ: Mapping[str, str]) -> bool:
+    """Return True if the launcher keeps the other ranks running when one dies."""
+    return environ.get(_ULFM, "").lower() in ("1", "true", "yes", "on")
+
+
+def returns_0_without_ranks(launched_by: Sequence[Process], environ: Mapping[str, str]) -> bool:
+    """Return True if the launcher takes the death of all ranks for a success, and runs no other job.
+
+    The daemons ``prte`` and ``prted`` may run others.
+    """
+    return survives(environ) and bool(launched_by) and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun"))
+
+
+def survivable_command(ranks: int, argv: Sequence[str]) -> str:
+    """Return the command line that starts the program `argv` so that the job survives the death of ranks."""
+    python, *arguments = argv or ["python", "driver.py"]
+    return shlex.join(["mpirun", "--with-ft", "ulfm", "-n", str(ranks), Path(python).name, *arguments])
+
+
+def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
+    """Log a warning if srun has started several processes that no launcher of MPI connects."""
+    tasks = environ.get("SLURM_STEP_NUM_TASKS", "1")
+    if tasks != "1" and environ.get("SLURM_PROCID") == "0":
+        log.warning(
+            "srun has started %s processes without PMI, so each is a job of its own. To make them one job, "
+            "give srun --mpi=pmix or --mpi=pmi2, or use 'taskgraph run'",
+            tasks,
+        )
+
+
+def warn_of_mortality(
+    ranks: int, environ: Mapping[str, str], argv: Sequence[str], needs: ProgramNeeds = OF_TASKS
+) -> None:
+    """Log a warning if the death of one rank ends the job.
+
+    There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
+    """
+    if ranks == 1 or from_environment("supervised", environ):
+        return
+    if not needs.recovers_in_place:
+        command = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
+        log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", command)
+    elif not survives(environ):
+        other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
+        log.warning(
+            "this job ends when one of its ranks dies; to survive that, start it with%s: %s",
+            other,
+            survivable_command(ranks, argv),
+        )

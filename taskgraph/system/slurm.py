@@ -1,0 +1,304 @@
+"""The Slurm allocation of a batch job: its hosts, which of them respond, and the state of the job."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from taskgraph.errors import UsageError
+from taskgraph.system.addresses import takes_connection
+from taskgraph.system.mpi_version import Mpi
+from taskgraph.system.processes import blocked
+
+_ASK_S = 30.0
+_ANSWER_S = 3.0
+_SLURMD_PORT = 6818
+_LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
+_ENDED_BY_SLURM = ("TimeLimit", "NodeDown")
+_COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """The resources that Slurm has allocated to this job.
+
+    Attributes
+    ----------
+    job
+        The id of the job, as `job_id` returns it.
+    slots
+        Number of ranks for each host, in Slurm's order.
+    cores
+        Number of CPUs that Slurm counts on this host. Hardware threads may count.
+    """
+
+    job: str
+    slots: Mapping[str, int]
+    cores: int
+
+    @property
+    def ranks(self) -> int:
+        """Number of ranks on all hosts."""
+        return sum(self.slots.values())
+
+
+def allocation(environ: Mapping[str, str]) -> Allocation | None:
+    """Return the allocation that this process runs in; None if there is none.
+
+    Raises
+    ------
+    UsageError
+        ``scontrol`` does not list the hosts.
+    """
+    nodes = environ.get("SLURM_JOB_NODELIST")
+    if not nodes or not environ.get("SLURM_JOB_ID", "").isdigit():
+        return None
+    has_scontrol = shutil.which("scontrol", path=environ.get("PATH"))  # a container has only Slurm's variables
+    hosts = _ask(["scontrol", "show", "hostnames", nodes], environ).split() if has_scontrol else expand_hosts(nodes)
+    counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE") or environ.get("SLURM_JOB_CPUS_PER_NODE") or "1")
+    counts = (counts + counts[-1:] * len(hosts))[: len(hosts)]
+    cores = environ.get("SLURM_CPUS_ON_NODE", "")
+    slots = dict(zip(hosts, counts, strict=True))
+    return Allocation(job_id(environ), slots, int(cores) if cores.isdigit() else max(counts))
+
+
+def cpus_of_hosts(hosts: Iterable[str], environ: Mapping[str, str]) -> dict[str, int]:
+    """Return how many CPUs the job has on each host, given all its hosts in Slurm's order. Empty: not known."""
+    counts = environ.get("SLURM_JOB_CPUS_PER_NODE")
+    return dict(zip(hosts, expand_counts(counts), strict=False)) if counts else {}
+
+
+def find_srun(environ: Mapping[str, str]) -> str:
+    """Return the path of ``srun``. Raises UsageError."""
+    found = shutil.which("srun", path=environ.get("PATH"))
+    if found is None:
+        raise UsageError(
+            "this is a Slurm job, but srun is not on PATH: load the module of Slurm. With several hosts, start "
+            "'taskgraph run' outside of a container, and the program in it: taskgraph run -- apptainer exec ..."
+        )
+    return found
+
+
+def job_id(environ: Mapping[str, str]) -> str:
+    """Return the id by which ``scontrol`` knows this batch job, and no other.
+
+    One task of an array has the ``SLURM_JOB_ID`` of the whole array, so a task is named as ``<array>_<task>``.
+    """
+    array, task = environ.get("SLURM_ARRAY_JOB_ID", ""), environ.get("SLURM_ARRAY_TASK_ID", "")
+    return f"{array}_{task}" if array.isdigit() and task.isdigit() else environ["SLURM_JOB_ID"]
+
+
+def expand_hosts(text: str) -> list[str]:
+    """Parse Slurm's list of hosts, such as ``gpu[08-10,12],login``."""
+    hosts: list[str] = []
+    for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
+        pieces = re.split(r"\[([^\]]*)\]", pattern)
+        choices = [_numbers(piece) if at % 2 else [piece] for at, piece in enumerate(pieces)]
+        hosts += map("".join, itertools.product(*choices))
+    return hosts
+
+
+def _numbers(ranges: str) -> list[str]:
+    ends = (one.split("-") for one in ranges.split(","))
+    return [str(number).zfill(len(one[0])) for one in ends for number in range(int(one[0]), int(one[-1]) + 1)]
+
+
+def mpi_option(mpi: Mpi, environ: Mapping[str, str]) -> list[str]:
+    """Return the option by which srun connects the ranks of an MPI, unless the site's default does that.
+
+    Without one, each rank would be a job of its own.
+    """
+    if "SLURM_MPI_TYPE" in environ:
+        return []
+    with suppress(UsageError):
+        default = re.search(r"^MpiDefault\s*=\s*(\S+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
+        if default is None or _connects(default[1], mpi):
+            return []
+    is_cray = "CRAY_MPICH_VERSION" in environ
+    return [f"--mpi={'pmix' if mpi.name == 'Open MPI' else 'cray_shasta' if is_cray else 'pmi2'}"]
+
+
+def _connects(plugin: str, mpi: Mpi) -> bool:
+    if mpi.name == "Open MPI" and int(mpi.version.split(".")[0]) >= 5:  # it has dropped PMI-1 and PMI-2
+        return plugin.startswith("pmix")
+    return plugin not in ("none", "(null)")
+
+
+def expand_counts(text: str) -> list[int]:
+    """Parse Slurm's list of one number per host, such as ``2(x3),1``.
+
+    Raises
+    ------
+    UsageError
+        The text does not have this form.
+    """
+    counts: list[int] = []
+    for part in text.split(","):
+        match = _COUNTS.fullmatch(part)
+        if match is None:
+            raise UsageError(f"SLURM_TASKS_PER_NODE={text!r} cannot be read: expected something like '2(x3),1'")
+        counts += [int(match[1])] * int(match[2] or 1)
+    return counts
+
+
+def live_hosts(hosts: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the hosts that still belong to the job, and whose slurmd accepts a connection within 3 s."""
+    with suppress(UsageError, KeyError):
+        if ours := _ask(["scontrol", "show", "hostnames", _fields(environ)["NodeList"]], environ).split():
+            hosts = [host for host in hosts if host in ours]
+    port, known = slurmd_port(environ), addresses(hosts, environ)
+    with ThreadPoolExecutor(64) as pool:
+        answers = list(pool.map(lambda host: takes_connection(f"{known.get(host, host)}:{port}", _ANSWER_S), hosts))
+    return tuple(host for host, answered in zip(hosts, answers, strict=True) if answered)
+
+
+def addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the address by which Slurm reaches each host. Its name may be known to nobody else."""
+    try:
+        nodes = _ask(["scontrol", "-o", "show", "node", ",".join(hosts)], environ) if hosts else ""
+    except UsageError:
+        return {}
+    return dict(re.findall(r"^NodeName=(\S+) .*?\bNodeAddr=(\S+)", nodes, re.MULTILINE))
+
+
+def slurmd_port(environ: Mapping[str, str]) -> int:
+    """Return the port of slurmd on every host."""
+    try:
+        match = re.search(r"^SlurmdPort\s*=\s*(\d+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
+    except UsageError:
+        match = None
+    return int(match[1]) if match else _SLURMD_PORT
+
+
+class BatchState(Enum):
+    """The state of the batch job that a process was started in."""
+
+    RUNS = auto()
+    """The job runs, or its state is unknown."""
+    DESERTED = auto()
+    """Slurm has removed the host of the batch script from the job, but keeps the job running. It will never finish."""
+    OVER = auto()
+    """The job has ended, or was requeued."""
+
+
+def in_batch_job(environ: Mapping[str, str]) -> bool:
+    """Return True if a process with this environment was started in a batch job."""
+    return environ.get("SLURM_JOB_ID", "").isdigit()
+
+
+def batch_state(environ: Mapping[str, str]) -> BatchState:
+    """Ask Slurm for the state of the batch job that a process with this environment was started in."""
+    if not in_batch_job(environ):
+        return BatchState.RUNS
+    try:
+        fields = _fields(environ)
+        restarts = environ.get("SLURM_RESTART_COUNT", "0")
+        if fields.get("JobState") not in _LIVES or fields.get("Restarts", restarts) != restarts:
+            return BatchState.OVER
+        hosts = _ask(["scontrol", "show", "hostnames", fields.get("NodeList", "")], environ).split()
+    except UsageError as error:  # an invalid id: the job ended long ago
+        return BatchState.OVER if "Invalid job id" in str(error) else BatchState.RUNS
+    return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS
+
+
+def was_cancelled(environ: Mapping[str, str]) -> bool:
+    """Return True if somebody has cancelled the batch job. A requeue would bring it back.
+
+    Raises
+    ------
+    UsageError
+        Slurm does not answer.
+    """
+    return shows_cancellation(_fields({**environ, "SLURM_TIME_FORMAT": "%s"}), environ.get("SLURM_RESTART_COUNT", "0"))
+
+
+def shows_cancellation(fields: Mapping[str, str], restarts: str) -> bool:
+    """Return True if the fields of ``scontrol show job`` are those of a job that ``scancel`` is ending.
+
+    As long as the batch script runs, the state is ``COMPLETING`` whatever ends the job, and the signal is SIGTERM. So a
+    cancellation is an end for which Slurm shows no reason of its own.
+
+    Parameters
+    ----------
+    fields
+        With times in seconds since 1970.
+    restarts
+        How often the job had been requeued when this run began.
+    """
+    if fields.get("JobState") in _LIVES or fields.get("Restarts", restarts) != restarts:
+        return False
+    if fields.get("Reason") in _ENDED_BY_SLURM:
+        return False
+    # Slurm sets PreemptTime when the grace time begins, and again when it ends the job. `scancel` within the grace time
+    # sets only EndTime. The two come from separate readings of the clock.
+    preempted, ended = fields.get("PreemptTime", ""), fields.get("EndTime", "")
+    return not (preempted.isdecimal() and ended.isdecimal() and int(ended) - int(preempted) <= 1)
+
+
+def seconds_left(environ: Mapping[str, str]) -> float:
+    """Return the time until Slurm ends the batch job of this environment; infinite if that is not known."""
+    if not in_batch_job(environ):
+        return math.inf
+    try:
+        return int(_fields({**environ, "SLURM_TIME_FORMAT": "%s"})["EndTime"]) - time.time()
+    except (UsageError, KeyError, ValueError):  # a job without a limit ends at "Unknown"
+        return math.inf
+
+
+def requeue_deserted(environ: Mapping[str, str]) -> bool:
+    """Requeue the batch job if it is deserted, and return True if this was done.
+
+    It is not done if the user did not submit the job with ``--requeue``, or if another process has already done it.
+
+    Raises
+    ------
+    UsageError
+        Slurm refuses, or does not answer.
+    """
+    if batch_state(environ) is not BatchState.DESERTED or _fields(environ).get("Requeue") != "1":
+        return False
+    requeue(job_id(environ), environ)
+    return True
+
+
+def _fields(environ: Mapping[str, str]) -> dict[str, str]:
+    output = _ask(["scontrol", "-o", "show", "job", job_id(environ)], environ)
+    return dict(field.partition("=")[::2] for field in output.split())
+
+
+def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -> None:
+    """Let Slurm stop this job and queue it again, for other hosts than those in `without`.
+
+    Raises
+    ------
+    UsageError
+        Slurm refuses, or does not answer.
+    """
+    if not without:
+        _ask(["scontrol", "requeue", job], environ)
+        return
+    before = _fields(environ).get("ExcNodeList", "(null)")
+    excluded = ",".join([before] * (before != "(null)") + list(without))
+    with blocked(signal.SIGTERM):  # only a job that waits can be changed, and Slurm ends this script meanwhile
+        _ask(["scontrol", "requeue", job], environ)
+        _ask(["scontrol", "update", f"JobId={job}", f"ExcNodeList={excluded}"], environ)
+
+
+def _ask(command: Sequence[str], environ: Mapping[str, str]) -> str:
+    try:
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, env=dict(environ))
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UsageError(f"cannot run {' '.join(command)}: {error}") from error
+    if answer.returncode != 0:
+        raise UsageError(f"{' '.join(command)} failed: {answer.stderr.strip()}")
+    return answer.stdout

@@ -1,0 +1,283 @@
+"""How a supervisor and its job communicate: by one option of the job, and a private directory on their machine.
+
+The option ``supervised`` names the run and the number of the attempt. Ranks and keepers on the supervisor's machine
+write the state of the job to the directory: that a rank has started, where the job resumed, and how it ended. Each is
+one small file, written once and atomically. Only the pulse is written again and again.
+
+A program may start several jobs, one after the other. They are numbered from 0. In each attempt the program starts them
+again, from the first one, and each job resumes from its own snapshots.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import json
+import re
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Self
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, Host, Rank
+from taskgraph.protocol.attempts import attempt_id_of
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import Pulse
+from taskgraph.protocol.relaunch import HostFailure
+from taskgraph.system.files import read_process, write_atomically, write_process
+from taskgraph.system.host_directory import machine, remove_private
+from taskgraph.system.mpi_files import LeftFile
+from taskgraph.system.processes import Process, alive
+from taskgraph.system.user_directory import check_private
+
+_TEXT = re.compile(r"(\d{1,4})(\+?)(?:/(\d+))?:([0-9a-f]{13}):(?:(\d+):)?(/.+)")
+DIGITS = 13
+_NAP_S = 0.005
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SupervisedAttempt:
+    """One attempt of a supervised run, for one of its jobs.
+
+    Attributes
+    ----------
+    number
+        The number of the attempt, from 0.
+    supervisor_id
+        A random id that all attempts of all jobs share.
+    directory
+        The directory that the supervisor reads, on its own machine.
+    job
+        The number of the job, from 0.
+    has_state
+        Whether an earlier attempt has saved the state of a program with `taskgraph.steps`.
+    first_ranks
+        The number of ranks of the first attempt. Later ones may have more or fewer.
+    """
+
+    number: int
+    supervisor_id: str
+    directory: Path
+    job: int = 0
+    has_state: bool = False
+    first_ranks: int = 0
+
+    def __eq__(self, other: object) -> bool:  # the supervisor has a subclass
+        return isinstance(other, SupervisedAttempt) and self.attempt_id == other.attempt_id
+
+    def __hash__(self) -> int:
+        return hash(self.attempt_id)
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        """Decode the option. Raises UsageError if no supervisor wrote it."""
+        match = _TEXT.fullmatch(text)
+        if match is None:
+            raise UsageError(f"supervised={text!r} is not for you to set: 'taskgraph run' sets this option itself")
+        return cls(int(match[1]), match[4], Path(match[6]), int(match[5] or 0), bool(match[2]), int(match[3] or 0))
+
+    @classmethod
+    def of(cls, text: str | None) -> Self | None:
+        """Decode the option if it is set."""
+        return None if text is None else cls.decode(text)
+
+    def encode(self) -> str:
+        """Return the value of the option."""
+        number = f"{self.number}{'+' * self.has_state}{f'/{self.first_ranks}' if self.first_ranks else ''}"
+        return f"{number}:{self.supervisor_id}:{f'{self.job}:' if self.job else ''}{self.directory}"
+
+    @property
+    def run_id(self) -> str:
+        """An id that the attempts of this job share: an attempt may use snapshots of the previous one."""
+        if not self.job:
+            return self.supervisor_id
+        return hashlib.blake2b(f"{self.supervisor_id}.{self.job}".encode()).hexdigest()[:DIGITS]
+
+    @property
+    def attempt_id(self) -> str:
+        """The id of this attempt, for the key ``run``."""
+        return attempt_id_of(self.number, self.run_id)
+
+    # ---- called by the ranks and the keeper ----
+
+    def supervisor(self) -> Process | None:
+        """Return the process of the supervisor, or None if it does not run on this machine."""
+        owner = self.directory / "owner"
+        try:
+            check_private(self.directory)
+            here = owner.read_text(encoding="utf-8").split("\n", 1)[1] == machine()
+        except (UsageError, OSError, IndexError):
+            return None
+        return read_process(owner) if here else None
+
+    def note_driver(self, rank: Rank, status: int | None) -> None:
+        """Record how a rank has ended that has begun no job. None: it still runs. Its children do not count."""
+        path, process = self._file(f"driver.{rank}"), Process.current()
+        if self.supervisor() is not None and read_process(path) in (None, process):
+            with contextlib.suppress(OSError):  # the supervisor has just removed the directory
+                write_process(path, process, "" if status is None else str(status))
+
+    def reached(self) -> None:
+        """Record that a rank has started."""
+        self._write("reached", "")
+
+    def resumed(self, boundary: Epoch, why: str) -> None:
+        """Record at which boundary this attempt resumed, and why there."""
+        self._write("resumed", json.dumps([boundary, why]))
+
+    def ended(self, ending: Ending) -> None:
+        """Record how the job ended. Only the first call has an effect."""
+        self._write("ended", ending.encode().decode())
+
+    def saved(self) -> None:
+        """Record that a program with `taskgraph.steps` has a state. It needs as many ranks in each later attempt."""
+        self._write("saved", "")
+
+    def lost(self, why: str) -> None:
+        """Record why all ranks of this attempt are ended, although the job is not over."""
+        self._write("lost", why)
+
+    def failed_on(self, failure: HostFailure) -> None:
+        """Record on which host a device has failed."""
+        self._write("failure", json.dumps(failure))
+
+    def uses_devices(self) -> None:
+        """Record that the program computes on devices, which ranks cannot share."""
+        self._write("devices", "")
+
+    def paused(self) -> None:
+        """Record that the job has ended this attempt at a boundary, as the supervisor has asked."""
+        self._write("paused", "")
+
+    def died(self, rank: Rank, host: Host) -> None:
+        """Record a death."""
+        self._write(f"death.{rank}", json.dumps([time.time(), host]))
+
+    def leaves(self, host: str, files: Iterable[LeftFile]) -> None:
+        """Record the files of MPI that remain on a host if the launcher is killed."""
+        self._write(f"files.{host}", json.dumps(list(files)))
+
+    def tell(self, pulse: Pulse) -> None:
+        """Tell how the job is. Only a rank on the machine of the supervisor calls this."""
+        with contextlib.suppress(OSError):  # the supervisor has just removed the directory
+            write_atomically(self.directory / f"pulse.{self.job}", pulse.encode())
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the attempt before this one still runs. Only the machine of the supervisor knows it."""
+        return self._file("held").exists()
+
+    def wait_until_released(self) -> None:
+        """Wait while the attempt before this one still runs, if the supervisor is on this machine."""
+        if (supervisor := self.supervisor()) is not None:
+            self._write("ready", "")
+            while self.is_held and alive(supervisor):
+                time.sleep(_NAP_S)
+
+    @property
+    def crowding(self) -> int:
+        """The largest number of ranks that share a slot. Only the machine of the supervisor knows it."""
+        return int(read_note(self.directory / f"{self.number}.crowding") or 1)
+
+    @property
+    def cause(self) -> str:
+        """The failure that has ended the attempt before. Empty after a pause, and on other machines."""
+        return read_note(self.directory / f"{self.number}.cause")
+
+    def ledger_so_far(self) -> Ledger | None:
+        """Return the ledger of the earlier attempts of this job, with the failures that ended them. None: it is new."""
+        pulse = self.last_pulse()
+        if pulse is None or not self.has_begun_before():
+            return None
+        earlier = (replace(self, number=number) for number in range(pulse.attempt, self.number))
+        more = max(sum(not one.is_paused for one in earlier) - pulse.expects_end, 0)
+        return replace(pulse.ledger, failures=pulse.ledger.failures + more)
+
+    def _write(self, what: str, text: str) -> None:
+        path = self._file(what)
+        if self.supervisor() is not None and not path.exists():
+            with contextlib.suppress(OSError):  # the supervisor has just removed the directory
+                write_atomically(path, text)
+
+    def _file(self, what: str) -> Path:
+        return self.directory / f"{self.number}.{self.job}.{what}"
+
+    # ---- called by all ----
+
+    def last_pulse(self) -> Pulse | None:
+        """Return what this job has told last, in this attempt or in an earlier one."""
+        text = read_note(self.directory / f"pulse.{self.job}")
+        return Pulse.decode(text) if text else None
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether all ranks of this attempt are being ended, although the job is not over."""
+        return self.is_paused or self._file("lost").exists()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the job has ended this attempt at a boundary, as the supervisor has asked."""
+        return self._file("paused").exists()
+
+    def has_begun_before(self) -> bool:
+        """Return True if the last attempt that began this job did not end it, so that it may have committed epochs."""
+        earlier = (replace(self, number=number) for number in reversed(range(self.number)))
+        return any(not attempt.has_ended for attempt in itertools.islice(filter(_has_begun, earlier), 1))
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether this attempt has resumed, so that it may have committed epochs."""
+        return self._file("resumed").exists()
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether a rank has started, and the job has neither begun nor ended."""
+        return self._file("reached").exists() and not self.has_begun and not self.has_ended
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job has ended, so that no other attempt resumes it."""
+        return self._file("ended").exists()
+
+    def close(self) -> None:
+        """Remove the directory. This tells keepers that hold snapshots that there will be no other attempt."""
+        remove_private(self.directory)
+
+    # ---- called by the ranks after the job ----
+
+    def program_continues(self, *, survived: bool, has_result: bool) -> None:
+        """Record that the program of this rank still runs.
+
+        Parameters
+        ----------
+        survived
+            Whether the job has survived the loss of a rank.
+        has_result
+            Whether something is lost if this rank is killed now. If not, its status counts as 0 until it ends.
+        """
+        if survived:
+            self._write("survived", "")
+        self.program_ends(None if has_result else 0)
+
+    def program_ends(self, status: int | None) -> None:
+        """Record the exit status of this rank. None: it still has to end."""
+        if self.supervisor() is not None:
+            process = Process.current()
+            with contextlib.suppress(OSError):  # the supervisor has just removed the directory
+                write_process(self._file(f"program.{process.pid}"), process, "" if status is None else str(status))
+
+
+def read_note(path: Path) -> str:
+    """Return what a file of the directory says, or an empty string if there is none."""
+    try:
+        return path.read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return ""
+
+
+def _has_begun(attempt: SupervisedAttempt) -> bool:
+    return attempt.has_begun

@@ -1,0 +1,101 @@
+"""The two ends of a channel, as protocols. `taskgraph._native.channel` implements them."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any, Protocol
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import ChannelId, Tag, TaskId
+
+
+class InboundChannel(Protocol):
+    """The receiving end of a channel. It delivers the one value that the other task puts in each epoch."""
+
+    @property
+    def id(self) -> ChannelId:
+        """The channel: source, destination, tag."""
+
+    @property
+    def task(self) -> TaskId:
+        """The task at the other end."""
+
+    @property
+    def tag(self) -> Tag:
+        """The name of the channel."""
+
+    def get(self) -> Any:
+        """Return this epoch's value.
+
+        Returns
+        -------
+        object
+            The value that the other task put, with the same type; an array with the same dtype, shape and bytes. The
+            caller owns an array: it is writable, shares no memory with another one, and may be kept after the epoch.
+            A second call in the same epoch returns the same object.
+
+        Raises
+        ------
+        GraphError
+            Called outside the `compute` of the processor that the channel belongs to.
+        """
+
+
+class OutboundChannel(Protocol):
+    """The sending end of a channel. It takes exactly one value in each epoch."""
+
+    @property
+    def id(self) -> ChannelId:
+        """The channel: source, destination, tag."""
+
+    @property
+    def task(self) -> TaskId:
+        """The task at the other end."""
+
+    @property
+    def tag(self) -> Tag:
+        """The name of the channel."""
+
+    def put(self, value: object, copy: bool = True) -> None:
+        """Send this epoch's value to the task at the other end. Call it exactly once per epoch.
+
+        Parameters
+        ----------
+        value
+            An array arrives with its dtype, shape and bytes. NumPy scalars, subclasses of ndarray and all other objects
+            are pickled (protocol 5) and keep their type. The value is copied, so later changes to it do not arrive.
+        copy
+            False: send the memory of a large array itself, for arrays that do not fit into memory twice. The array is
+            read-only until the epoch ends. Do not write to its memory in another way, such as through a view that was
+            made before: the receiver might get the changed data.
+
+        Raises
+        ------
+        GraphError
+            `put` was called a second time in one epoch, which ends the job even if the error is caught; `put` was
+            called outside the `compute` of the processor that the channel belongs to; the value is a memoryview, or
+            cannot be pickled.
+        """
+
+
+def channel_key(channel: ChannelId) -> int:
+    """Return the 64-bit key that identifies a channel in messages. It is a hash, so all ranks compute the same key."""
+    source, destination, tag = channel
+    text = f"{source}>{destination}:{type(tag).__name__}:{tag}".encode()
+    return (
+        int.from_bytes(blake2b(text, digest_size=8).digest(), "little") >> 1
+    )  # the highest bit is `tasks.task_messenger`'s
+
+
+def checked_tag(tag: object) -> Tag:
+    """Return a tag as a plain str or int. Raise UsageError if it is not valid."""
+    if isinstance(tag, bool) or not isinstance(tag, str | int):
+        raise UsageError(f"tag={tag!r} is a {type(tag).__name__}: a channel's tag is a str or an int")
+    # Subclasses, such as numpy.str_ and enumerations, are equal to the plain value, so they must name the same channel.
+    if isinstance(tag, str):
+        if any("\ud800" <= letter <= "\udfff" for letter in tag):
+            raise UsageError(f"tag={tag!r} contains half of a surrogate pair, which cannot be encoded")
+        return str.__str__(tag)
+    if tag.bit_length() > 63:
+        raise UsageError(f"tag: an int of {tag.bit_length()} bits is too long, at most 63 are allowed")
+    return int.__int__(tag)

@@ -1,0 +1,208 @@
+"""The `Framework` of a task: its id, and the state that survives failures."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Protocol, TypeAlias, overload
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.tasks.device_memory import DeviceMemory
+
+Stored: TypeAlias = "bytes | bytearray | memoryview"
+"""A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
+
+LARGE_STATE = 16 << 20
+"""A loop whose state has more bytes asks its `SnapshotMemory` before each boundary."""
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """Protected state that is not an array: functions that turn it into bytes, and back."""
+
+    save: Callable[[], bytes]
+    load: Callable[[bytes], None]
+
+
+class SnapshotMemory(Protocol):
+    """The memory for the snapshots of a task. Its methods raise `UsageError` if the host has too little."""
+
+    @property
+    def is_coming(self) -> bool:
+        """Whether the memory that `is_ready` has asked for is still on its way."""
+
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
+        """Make sure that the host has room for so many snapshots of this size, beside those of its other tasks."""
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        """Make sure that the host has room to resume from so many bytes, and for the variables if they are to come."""
+
+    def is_ready(self, nbytes: int) -> bool:
+        """Return True if a snapshot of this size would find its memory. If not, begin to get that."""
+
+    def copy(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
+        """Return copies of contiguous arrays in memory that no snapshot needs now, or None if there is none."""
+
+    def saved(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
+        """Return the copies that the last snapshot has made of these very arrays, or None. They stay as they are."""
+
+
+class _NoSnapshots:
+    """The `SnapshotMemory` of a job in one process."""
+
+    is_coming = False
+
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
+        pass
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        pass
+
+    def is_ready(self, nbytes: int) -> bool:
+        return True
+
+    def copy(self, arrays: Sequence[NDArray[Any]]) -> None:
+        return None
+
+    saved = copy
+
+
+@dataclass(slots=True)
+class SavedParts:
+    """Protected state that consists of any number of buffers: functions that return them, and that restore the state.
+
+    Their number and sizes may differ from one boundary to the next. Each buffer is compared with the one that `save`
+    returned at the same position before, and only the blocks that differ are stored and sent.
+
+    The second argument of `load` is True if they come from a checkpoint, which an earlier version of the program may
+    have written. Before these are read, `expect` gets their size. The engine sets `memory`.
+    """
+
+    save: Callable[[], Sequence[NDArray[Any] | bytes | DeviceMemory]]
+    load: Callable[[Sequence[Stored], bool], None]
+    expect: Callable[[int], None] = lambda nbytes: None
+    memory: SnapshotMemory = field(default_factory=_NoSnapshots)
+
+
+class Framework:
+    """The argument of `Task.init`. The task may keep it.
+
+    Attributes
+    ----------
+    task_id : int
+        This task, 0..num_tasks-1.
+    num_tasks : int
+        Number of tasks of the job.
+    is_primary : bool
+        True if this rank runs the task, False on its backups.
+    """
+
+    def __init__(self, task_id: TaskId, num_tasks: int, is_primary: bool, shutdown: Callable[[int], None]) -> None:
+        self.task_id = task_id
+        self.num_tasks = num_tasks
+        self.is_primary = is_primary
+        self._shutdown = shutdown
+        self._open = True
+        self._state: dict[str, NDArray[Any] | Saved] = {}
+        self._given: dict[str, ArrayLike] = {}
+        self.parts: SavedParts | None = None  # for programs that run a loop
+
+    @cached_property
+    def logger(self) -> logging.Logger:
+        """The logger of this task, named ``taskgraph.task.<id>``."""
+        return logging.getLogger(f"taskgraph.task.{self.task_id}")
+
+    @overload
+    def protect(self, name: str, array: ArrayLike) -> NDArray[Any]: ...
+    @overload
+    def protect(self, name: str, *, save: Callable[[], bytes], load: Callable[[bytes], None]) -> None: ...
+
+    def protect(
+        self,
+        name: str,
+        array: ArrayLike | None = None,
+        *,
+        save: Callable[[], bytes] | None = None,
+        load: Callable[[bytes], None] | None = None,
+    ) -> NDArray[Any] | None:
+        """Protect state against failures. Call it in `init`.
+
+        Parameters
+        ----------
+        name
+            Name of the state, unique within the task.
+        array
+            Initial value. It is copied, in the same memory layout. The state is the array that `protect` returns: keep
+            that one, and change it in place.
+        save, load
+            For state that is not an array, or whose size changes, instead of `array`. `save()` returns the state as
+            bytes at a boundary, `load(bytes)` restores it. Both may use only protected state and what `init` has set.
+
+        Returns
+        -------
+        numpy.ndarray or None
+            The protected array, writable and contiguous. The task owns it. None for `save` and `load`.
+
+        Raises
+        ------
+        UsageError
+            The name is used already; the array contains Python objects; the array has more than its elements, such as a
+            masked array or a matrix; `protect` was called outside `init`.
+        """
+        self._check_name(name)
+        if array is None:
+            if not callable(save) or not callable(load):
+                raise UsageError(f"protect({name!r}) needs an array, or both save= and load=")
+            self._state[name] = Saved(save, load)
+            return None
+        if save is not None or load is not None:
+            raise UsageError(f"protect({name!r}) was given an array and save= or load=: use one or the other")
+        if isinstance(array, np.ndarray) and type(array) not in (np.ndarray, np.memmap, np.recarray):
+            raise UsageError(
+                f"protect({name!r}) was given a {type(array).__name__}, but only the elements would be protected: "
+                "protect numpy.asarray of it, and everything else (such as a mask) separately"
+            )
+        given = np.asarray(array)
+        if given.dtype.hasobject:
+            raise UsageError(
+                f"protect({name!r}) was given an array of dtype {given.dtype}, which holds Python objects: "
+                "use save= and load= for them"
+            )
+        column_major = given.flags.f_contiguous and not given.flags.c_contiguous
+        state: NDArray[Any] = np.array(given, order="F" if column_major else "C", copy=True, subok=False)
+        self._state[name], self._given[name] = state, array
+        return state
+
+    def shutdown(self, status: int = 0) -> None:
+        """Make the current epoch the last one; in `init`, the first epoch. See `Context.shutdown`."""
+        self._shutdown(status)
+
+    def _check_name(self, name: object) -> None:
+        if not isinstance(name, str) or not name:
+            raise UsageError(f"protect: name={name!r} is not a name: give a non-empty str")
+        if not self._open:
+            raise UsageError(
+                f"protect({name!r}) was called after init: call it in init, so that backups have the state too"
+            )
+        if name in self._state:
+            raise UsageError(f"protect({name!r}) was called twice by task {self.task_id}: use another name")
+
+    def close_init(self) -> dict[str, NDArray[Any] | Saved]:
+        """End `init`. Return the protected state in the order declared, each array as a view. For the framework.
+
+        The framework keeps only views, so the reference count of an array shows whether the task still uses it.
+        """
+        self._open = False
+        state, self._state = self._state, {}
+        return {name: value if isinstance(value, Saved) else value.view() for name, value in state.items()}
+
+    def forget_given(self) -> dict[str, ArrayLike]:
+        """Return the original arguments of `protect` by name, and drop the references to them. For the framework."""
+        given, self._given = self._given, {}
+        return given

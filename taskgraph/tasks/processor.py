@@ -1,0 +1,74 @@
+"""The types of processors: what users compose, and what the framework creates from it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from types import FunctionType, MethodType
+from typing import Any, Protocol, TypeAlias
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.tasks.channel import InboundChannel, OutboundChannel
+
+Compute: TypeAlias = Callable[[Any, Any], object]
+"""A function that is called as ``compute(ins, outs)``, with two tuples of channels."""
+
+
+class HasCompute(Protocol):
+    """An object that can be composed as a processor."""
+
+    def compute(self, ins: Sequence[InboundChannel], outs: Sequence[OutboundChannel]) -> object:
+        """Get the values that are needed from `ins`, and put one value into each channel of `outs`."""
+
+
+class Processor(Protocol):
+    """A processor of the graph. It runs once per epoch. Its index identifies it, not the Python object."""
+
+    @property
+    def task(self) -> TaskId:
+        """The task that composed it."""
+
+    @property
+    def index(self) -> int:
+        """Its index in the order of composition."""
+
+    @property
+    def ins(self) -> tuple[Any, ...]:
+        """Its in channels."""
+
+    @property
+    def outs(self) -> tuple[Any, ...]:
+        """Its out channels. A processor without any is a sync point."""
+
+    compute: Compute
+
+
+def compute_of(processor: Compute | HasCompute) -> Compute:
+    """Return the `compute` method of a processor, or the processor itself if it is a function."""
+    if type(processor) is MethodType or type(processor) is FunctionType:
+        _check_parameters(processor)
+        return processor
+    compute = getattr(processor, "compute", processor)
+    if not callable(compute):
+        raise UsageError(
+            f"processor={processor!r} is neither callable nor has a compute method: "
+            "compose a function of (ins, outs), or an object with compute(ins, outs)"
+        )
+    return compute
+
+
+def _check_parameters(function: MethodType | FunctionType) -> None:
+    """Raise UsageError if a function cannot be called with two arguments."""
+    is_method = type(function) is MethodType
+    plain = function.__func__ if isinstance(function, MethodType) else function
+    code = getattr(plain, "__code__", None)
+    if code is None or code.co_flags & inspect.CO_VARARGS:
+        return
+    most = code.co_argcount - is_method
+    if not most - len(plain.__defaults__ or ()) <= 2 <= most:
+        name = plain.__name__
+        raise UsageError(
+            f"processor {plain.__qualname__} takes {most} arguments, but gets two, the tuples of its in and out "
+            f"channels: write def {name}({'self, ' if is_method else ''}ins, outs)"
+        )

@@ -1,0 +1,160 @@
+"""Show the progress of a job on a terminal or in a log, without delaying the job."""
+
+from __future__ import annotations
+
+import io
+import logging
+import select
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Literal, TextIO
+
+from taskgraph.ids import Epoch
+from taskgraph.notices import discard_standard_error, notice
+
+if TYPE_CHECKING:
+    from taskgraph.watch.console.bar import Bar
+
+WINDOW_S = 10.0
+
+
+class Rate:
+    """The epochs, or steps, per second over the last `WINDOW_S` seconds. Only one thread may call it at a time."""
+
+    def __init__(self, unit: str = "epoch") -> None:
+        self._unit = unit
+        self._seen: deque[tuple[float, Epoch]] = deque()
+
+    def note(self, now: float, epoch: Epoch) -> None:
+        """Record that `epoch` epochs were finished at time `now`, in seconds."""
+        if self._seen and epoch < self._seen[-1][1]:
+            self._seen.clear()  # the job has resumed from an older boundary
+        self._seen.append((now, epoch))
+        while len(self._seen) > 2 and self._seen[1][0] <= now - WINDOW_S:
+            self._seen.popleft()
+
+    def __str__(self) -> str:
+        """Return the pace as text, or an empty string if it is unknown or no epoch was finished."""
+        if len(self._seen) < 2:
+            return ""
+        (before, first), (now, last) = self._seen[0], self._seen[-1]
+        if last == first or now <= before:
+            return ""
+        rate = (last - first) / (now - before)
+        return f"{rate:.1f} {self._unit}s/s" if rate >= 1 else f"{1 / rate:.1f} s per {self._unit}"
+
+
+log = logging.getLogger(__name__)
+
+BAR_EVERY_S = 0.1
+LINE_EVERY_S = 10.0
+
+
+class Progress:
+    """Shows the progress of a job on stderr. Its methods may be called from any thread and never raise.
+
+    Parameters
+    ----------
+    mode
+        ``"bar"`` draws a bar. The stream need not be a terminal, because under a launcher it is a pipe to one.
+        ``"lines"`` writes a line every ten seconds, the first one after ten seconds. ``"off"`` writes nothing.
+    name
+        The job's name, shown before the figures.
+    unit
+        What is counted: ``"epoch"`` or ``"step"``.
+    stream
+        The stream to write to. Default: ``sys.stderr``.
+    clock
+        Returns the time in seconds.
+    """
+
+    def __init__(
+        self,
+        mode: Literal["bar", "lines", "off"],
+        *,
+        name: str = "",
+        unit: str = "epoch",
+        stream: TextIO | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._stream = sys.stderr if stream is None else stream
+        # If stderr was closed before the process started, `sys.stderr` is None, although its type does not allow it.
+        self._mode = mode if self._stream is not None else "off"
+        self._name = name
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._unit = unit
+        self._pace = Rate(unit)
+        self._bar: Bar | None = None
+        self._shown: tuple[Epoch, int | None] | None = None
+        self._latest: tuple[Epoch, int | None] = (0, None)
+        self._next = clock() + (LINE_EVERY_S if mode == "lines" else 0)
+
+    def update(self, epoch: Epoch, epochs: int | None = None, name: str | None = None) -> None:
+        """Record that `epoch` of `epochs` epochs are finished (None: the total is unknown), and perhaps a new name.
+
+        This is cheap enough to call after every epoch.
+        """
+        now = self._clock()
+        self._name = self._name if name is None else name
+        self._latest = (epoch, epochs)
+        if now < self._next or self._mode == "off" or not self._lock.acquire(blocking=False):
+            return
+        try:
+            self._next = now + (LINE_EVERY_S if self._mode == "lines" else BAR_EVERY_S)
+            self._pace.note(now, epoch)
+            self._show()
+        finally:
+            self._lock.release()
+
+    def close(self) -> None:
+        """Draw the bar for the last time. Later calls show nothing."""
+        if not self._lock.acquire(timeout=1):  # another thread is blocked in a write, so the stream is unusable
+            return
+        try:
+            if self._bar is not None and self._mode == "bar":
+                if self._shown != self._latest:
+                    self._show()
+                self._attempt(self._bar.finish)
+            self._mode = "off"
+        finally:
+            self._lock.release()
+
+    def _show(self) -> None:
+        epoch, epochs = self._shown = self._latest
+        if self._mode == "bar":
+            self._attempt(lambda: self._draw(epoch, epochs))
+        elif self._mode == "lines":
+            figures = [f"{self._unit} {epoch}" + (f" of {epochs}" if epochs is not None else ""), str(self._pace)]
+            line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
+            self._attempt(lambda: print(notice(line), file=self._stream, flush=True))
+
+    def _draw(self, epoch: Epoch, epochs: int | None) -> None:
+        if self._bar is None:
+            from taskgraph.watch.console.bar import Bar  # rich takes a tenth of a second to import
+
+            self._bar = Bar(self._stream)
+        self._bar.draw(self._name, epoch, epochs, str(self._pace))
+
+    def _attempt(self, write: Callable[[], None]) -> None:
+        """Write if the stream will not block. After an error nothing more is written to it."""
+        try:
+            if _has_room(self._stream):
+                write()
+        except Exception as error:  # the launcher has ended, or the stream was closed or replaced by the user
+            log.debug("progress is off: %s", error)
+            self._mode = "off"
+            if isinstance(error, BrokenPipeError) and self._stream is sys.stderr:
+                discard_standard_error()
+
+
+def _has_room(stream: TextIO) -> bool:
+    """Return True if a short write will not block. It would block if the launcher does not read from its pipe."""
+    try:
+        descriptor = stream.fileno()
+    except (AttributeError, io.UnsupportedOperation):
+        return True
+    return bool(select.select([], [descriptor], [], 0)[1])

@@ -1,0 +1,251 @@
+"""Print what happens to a job: failures that it survived, and the failure that ended it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable
+from typing import Literal
+
+from taskgraph.config import Config
+from taskgraph.ids import Epoch, Rank
+from taskgraph.notices import PREFIX, discard_standard_error, notice
+from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
+from taskgraph.record.model import Event, Record
+from taskgraph.record.words import MOST, counted, duration, printable, several
+from taskgraph.system.launcher import Launched, launchers, survives, terminal
+from taskgraph.system.processes import Process
+from taskgraph.watch.console.closing import cost_of_relaunch, long_boundary, summary
+from taskgraph.watch.console.progress import Progress
+from taskgraph.watch.timeline import Recovered, moved
+
+
+def failure(ending: Ending) -> str:
+    """Return the message for a job that failed: the user's traceback, then one line that says where and why.
+
+    The message is empty if the job succeeded. It has no newline at the end.
+    """
+    if ending.status == 0:
+        return ""
+    reason = " ".join(ending.describe().split())  # one line, even if the message of an exception has several
+    line = notice(f"{reason or 'the job ended'} (status {ending.status})")
+    return "\n".join(filter(None, [ending.details.rstrip(), ending.saved and notice(ending.saved), line]))
+
+
+SUMMARY_S = 2.0
+"""In a log, a shorter job does not say where its time went."""
+
+
+def recovery(recovered: Recovered, position: JobPosition) -> str:
+    """Return the message for a recovery: which ranks were lost and why, who takes over, and what that costs.
+
+    Parameters
+    ----------
+    recovered
+        The recovery to describe.
+    position
+        Where the job goes on.
+    """
+    after = recovered.decision
+    lost = "; ".join(_lost(recovered, tombstone) for tombstone in recovered.tombstones)
+    lost = lost or f"{several('rank', after.dead)} lost"
+    undone = ["what was committed after that is undone"] if after.undoes else []
+    made = [f"{several('task', after.rebuild)} made from checkpoint {after.checkpoint}"] if after.checkpoint else []
+    return notice("; ".join([lost, *_takeovers(recovered), *made, *undone, _goes_on(recovered, position)]))
+
+
+def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Event:
+    """Return a recovery as the record has it, with what the message leaves out."""
+    after = recovered.decision
+    details = {
+        "generation": str(failures_before(after.generation)),
+        "boundary": str(after.boundary),
+        "reported by": ", ".join(one.reporter for one in recovered.tombstones[:MOST]),
+        "known after": duration(recovered.known_s),
+        "agreed after": duration(recovered.agreed_s),
+        "restored after": duration(recovered.restored_s),
+    }
+    return Event(
+        kind="failure",
+        at=now,
+        step=position.done,
+        cost_s=recovered.restored_s,
+        ranks=tuple(rank for rank in recovered.before.live if rank not in after.host_of)[:64],
+        text=recovery(recovered, position).removeprefix(PREFIX)[:1000],
+        details=tuple(details.items()),
+    )
+
+
+def resumption(checkpoint: Name, where: str, unit: str = "epoch") -> str:
+    """Return the message for a job that resumes from a checkpoint of an earlier run."""
+    at = f" at epoch {checkpoint.boundary}," if unit == "epoch" else ""
+    return notice(f"the job goes on{at} from checkpoint {checkpoint} at {where}")
+
+
+def relaunch(number: int, decision: Decision, unit: str = "epoch") -> str:
+    """Return the message for a job that was launched again, for the `number`th time."""
+    if unit == "epoch":
+        return notice(f"relaunch {number} goes on at epoch {decision.boundary}: {decision.why}")
+    how = "goes on from the last saved state" if decision.boundary else "begins again"
+    return notice(f"relaunch {number} {how}")
+
+
+def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
+    """Return how much slower a job is after a recovery, and what avoids that. Empty if it is as fast as before."""
+    before, after = recovered.before.layout.load, recovered.decision.layout.load
+    if after <= before:
+        return ""
+    slower = notice(
+        f"a process now runs {after} tasks in place of {before}, and the others wait for it: steps take up "
+        f"to {after / before:.2g} times as long"
+    )
+    if is_supervised:
+        return slower
+    return f"{slower}. 'taskgraph run' replaces lost processes; under mpirun, start more processes than tasks"
+
+
+def survival(ledger: Ledger, position: JobPosition) -> str:
+    """Return the message for the end of a job that has had failures, and has come so far."""
+    failures = f"{ledger.failures} failure{'s' if ledger.failures != 1 else ''}"
+    knows_all = len(ledger.lost_ranks) >= ledger.failures  # a failure that ends an attempt names no rank
+    lost = f" ({several('rank', dict.fromkeys(ledger.lost_ranks))} lost)" if knows_all else ""
+    return notice(f"{position.done} {position.unit}s, {failures} survived{lost}, {ledger.lost_s:.2f} s of time lost")
+
+
+def _lost(recovered: Recovered, tombstone: Tombstone) -> str:
+    before = recovered.before
+    ranks = [rank for rank in tombstone.ranks if rank in before.host_of]
+    hosts = dict.fromkeys(before.host_of[rank] for rank in ranks)
+    tasks = [task for rank in ranks for task in before.layout.primaries_of(rank)]
+    where = f" on {several('host', hosts)}" if hosts else ""
+    ran = f" ({several('task', tasks)})" if tasks else ""
+    detail = f": {tombstone.detail}" if tombstone.detail else ""
+    how = EVIDENCE_TEXT[tombstone.evidence]
+    return f"{several('rank', ranks)}{where}{ran} lost, {how}{detail}"
+
+
+def _takeovers(recovered: Recovered) -> list[str]:
+    """Describe which ranks take over which tasks."""
+    by_rank: dict[Rank, list[int]] = {}
+    for task, rank in moved(recovered.before, recovered.decision).items():
+        by_rank.setdefault(rank, []).append(task)
+    parts = [f"rank {rank} takes over {several('task', tasks)}" for rank, tasks in list(by_rank.items())[:MOST]]
+    return parts + ([f"{len(by_rank) - MOST} more ranks take over others"] if len(by_rank) > MOST else [])
+
+
+def _goes_on(recovered: Recovered, position: JobPosition) -> str:
+    repeated = f" and {counted(recovered.repeated, position.unit)}" if recovered.repeated else ""
+    cost = f"this costs a pause of {duration(recovered.restored_s)}{repeated}"
+    return f"{position} is run again by {counted(len(recovered.decision.live), 'rank')}: {cost}"
+
+
+log = logging.getLogger(__name__)
+
+
+class Reporter:
+    """The `Observer` that prints to stderr.
+
+    Parameters
+    ----------
+    step
+        Returns how far a loop program is. None: the job has epochs.
+    """
+
+    def __init__(
+        self, config: Config, launched: Launched | None, step: Callable[[], JobPosition] | None = None
+    ) -> None:
+        self._config = config
+        self._step = step
+        self._unit = "epoch" if step is None else "step"
+        self._mode = _mode(config, launched)
+        self._progress = Progress(self._mode, name=config.name, unit=self._unit)
+
+    def position(self, epochs: Epoch) -> JobPosition:
+        """Return how far the job is."""
+        return JobPosition("epoch", epochs, self._config.epochs) if self._step is None else self._step()
+
+    def progress(self, epochs: Epoch) -> None:
+        """Show the progress, if the last time was long enough ago. A program on its way to its loop has none yet."""
+        at = self.position(epochs)
+        if at.is_in_loop or at.done:
+            self._progress.update(at.done, at.total, at.name or self._config.name)
+
+    def resumes(self, checkpoint: Name, where: str) -> None:
+        """Print that the job resumes from a checkpoint."""
+        self._print(resumption(checkpoint, where, self._unit))
+
+    def relaunched(self, number: int, decision: Decision) -> None:
+        """Print where the job resumes after it was launched again."""
+        self._print(relaunch(number, decision, self._unit))
+
+    def recovered(self, recovered: Recovered) -> None:
+        """Print what was lost and where the job resumes."""
+        warning = "" if survives(os.environ) else "; with these launcher flags the launcher may end the job now"
+        self._print(recovery(recovered, self.position(recovered.decision.boundary)) + warning)
+        if slower := slowdown(recovered, is_supervised=self._config.supervised is not None):
+            self._print(slower)
+
+    def event_of(self, recovered: Recovered) -> Event:
+        """Return a recovery as the record has it."""
+        return failure_event(recovered, self.position(recovered.decision.boundary), time.time())
+
+    def noticed(self, event: Event, record: Record) -> None:
+        """Print that a boundary was long, or what a relaunch has cost."""
+        if event.kind == "failure":
+            self._print(cost_of_relaunch(event, record))
+        elif self._mode != "off":
+            self._print("\r\x1b[K" * (self._mode == "bar") + long_boundary(event, record))
+
+    def sums_up(self, record: Record) -> bool:
+        """Return True if the last record of a job will be printed or kept."""
+        is_asked = self._mode == "bar" or self._config.progress == "lines"
+        return self._config.record is not None or (self._mode != "off" and (is_asked or record.running_s >= SUMMARY_S))
+
+    def closed(self, record: Record, kept_at: str | None) -> None:
+        """Print where the time went, unless an error has to be the last line."""
+        if record.state in ("finished", "stopped") and self._mode != "off" and self.sums_up(record):
+            self._progress.close()
+            kept = [] if kept_at is None else [notice(f"the record of the run is in {printable(kept_at)}")]
+            for line in (*summary(record), *kept):
+                self._print(line)
+
+    def survived(self, ledger: Ledger, position: JobPosition) -> None:
+        """Print how many failures the job has survived."""
+        self._print(survival(ledger, position))
+
+    def failed(self, ending: Ending) -> None:
+        """Print the traceback, and where and why the job failed."""
+        self._progress.close()
+        self._print(failure(ending))
+
+    def close(self) -> None:
+        """Show the progress for the last time."""
+        self._progress.close()
+
+    def _print(self, text: str) -> None:
+        if sys.stderr is None:
+            return
+        try:
+            sys.stderr.write(text + "\n")  # a single write, because other ranks may write too
+            sys.stderr.flush()
+        except BrokenPipeError:
+            discard_standard_error()
+        except Exception as error:  # the launcher has ended, or the stream was closed or replaced by the user
+            log.warning("cannot write to stderr: %s; the message was: %s", error, text)
+
+
+def _mode(config: Config, launched: Launched | None) -> Literal["bar", "lines", "off"]:
+    """Choose how to show the progress. Under a launcher stderr is a pipe, so check the launcher's own stderr."""
+    if config.progress != "auto":
+        return config.progress
+    if launched is None:
+        return "bar" if sys.stderr is not None and sys.stderr.isatty() else "lines"
+    return "bar" if any(terminal(process) for process in launchers(Process.current())) else "lines"

@@ -1,0 +1,27 @@
+"""Read the state and the graph of a graph program from its tasks. The sampler's thread does this while they run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from taskgraph.record.bounds import GRAPH_TASKS
+from taskgraph.record.model import Channel, Variable
+from taskgraph.snapshots.replicas import Replica
+
+
+def protected_by(replicas: Iterable[Replica]) -> list[Variable]:
+    """Return what tasks have protected. The size of other values than arrays is known once they were saved."""
+    return [
+        Variable(name, value.nbytes if isinstance(value, np.ndarray) else replica.saved_bytes.get(name, 0))
+        for replica in replicas
+        for name, value in replica.state.items()
+    ]
+
+
+def channels_of(replicas: Iterable[Replica]) -> list[Channel]:
+    """Return the channels into the first tasks, as these have composed them last."""
+    contexts = [one.context for one in replicas if one.id < GRAPH_TASKS and one.context is not None]
+    ins = (channel for context in contexts for ends in context.graph() for channel in ends.ins)
+    return [Channel(one.source, one.destination, str(one.tag)) for one in ins]

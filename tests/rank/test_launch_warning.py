@@ -1,0 +1,46 @@
+"""Under a launch line that survives nothing the job says so, once, with the line to use instead."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from taskgraph.program_needs import OF_STEPS
+from taskgraph.system.launcher import survivable_command, survives, warn_of_mortality
+
+ULFM = {"OMPI_MCA_mpi_ft_enable": "1", "OMPI_COMM_WORLD_RANK": "0"}
+
+
+def test_only_ulfm_survives():
+    assert survives(ULFM)
+    assert not survives({"OMPI_COMM_WORLD_RANK": "0"})
+    assert not survives({"OMPI_MCA_mpi_ft_enable": "false"})
+
+
+def test_the_line_to_use_instead_has_the_program_as_it_was_started():
+    assert (
+        survivable_command(4, ["/usr/bin/python3", "-X", "dev", "my driver.py", "--n", "3"])
+        == "mpirun --with-ft ulfm -n 4 python3 -X dev 'my driver.py' --n 3"
+    )
+
+
+@pytest.mark.parametrize(
+    ("ranks", "environ", "words"),
+    [
+        (4, ULFM, None),
+        (1, {"OMPI_COMM_WORLD_RANK": "0"}, None),
+        (4, {"PMI_RANK": "0", "TASKGRAPH_SUPERVISED": "an attempt"}, None),
+        (4, {"OMPI_COMM_WORLD_RANK": "0"}, "to survive that, start it with: mpirun --with-ft ulfm -n 4 python d.py"),
+        (4, {"PMI_RANK": "0"}, "to survive that, start it with Open MPI 5: mpirun --with-ft ulfm -n 4 python d.py"),
+    ],
+)
+def test_the_warning_comes_where_it_is_true(caplog, ranks, environ, words):
+    with caplog.at_level(logging.WARNING):
+        warn_of_mortality(ranks, environ, ["python", "d.py"])
+    assert [words in record.getMessage() for record in caplog.records] == ([True] if words else [])
+
+
+def test_a_program_with_steps_is_sent_to_taskgraph_run_also_under_ulfm(caplog):
+    warn_of_mortality(4, ULFM, ["python", "d.py", "a b"], OF_STEPS)
+    assert caplog.text.endswith("start it with: taskgraph run -n 4 d.py 'a b'\n")

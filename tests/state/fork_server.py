@@ -1,0 +1,187 @@
+"""Runs scripts, each in a new process. The processes are forks of one that has imported the libraries and run nothing.
+
+Most of the time of a small script goes into its imports, and the corpus needs hundreds of processes.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import itertools
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+import types
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+LIMIT_S = 120
+
+
+class Run(NamedTuple):
+    """How a script has ended. `result` is the text of its variable of this name, with all digits; None: it has none."""
+
+    status: int
+    result: str | None
+    expected: str | None
+    stderr: str
+
+
+class ForkServer:
+    """A process that has imported `libraries`. Two servers differ in their addresses, and by `seed` in their hashes."""
+
+    def __init__(self, libraries: Sequence[str], seed: int) -> None:
+        environ = {name: value for name, value in os.environ.items() if not name.startswith("TASKGRAPH_")}
+        environ |= {"PYTHONHASHSEED": str(seed), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        environ |= {"MPLBACKEND": "agg", "TASKGRAPH_PROGRESS": "off"}
+        command = [sys.executable, "-P", __file__, *libraries]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, text=True)
+
+    def run(
+        self,
+        script: Path,
+        folder: Path,
+        *,
+        stop_after: int | None = None,
+        as_rank: int | None = None,
+        with_steps: bool = False,
+        **options: object,
+    ) -> Run:
+        """Run a script in a folder.
+
+        Parameters
+        ----------
+        stop_after
+            Send SIGUSR1 when the job has passed this many boundaries. Until then it has one every other step.
+        as_rank
+            Do not start a job, but call ``main`` as an ordinary function, as this rank.
+        with_steps
+            Let ``comm.steps`` of this rank be `taskgraph.steps`, and not `range`.
+        **options
+            Options of the job. They are set in the environment.
+        """
+        environ = {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
+        order = [str(script), str(folder), environ, stop_after, as_rank, with_steps]
+        print(json.dumps(order), file=self._process.stdin, flush=True)
+        status = int(self._process.stdout.readline())  # an alarm ends the script after LIMIT_S
+        found = json.loads((folder / "found").read_text()) if status == 0 else [None, None]
+        return Run(status, *found, (folder / "stderr").read_text())
+
+    def close(self) -> None:
+        self._process.communicate(timeout=LIMIT_S)
+
+
+class PlainComm:
+    """The communicator of a rank whose peers all have the same values, without taskgraph."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank, self.size = rank, size
+
+    @staticmethod
+    def steps(*numbers, label=""):
+        is_endless = not numbers or numbers[-1] is None
+        return PlainComm.loop(itertools.count(*numbers[:-1]) if is_endless else range(*numbers))
+
+    @staticmethod
+    def loop(items):
+        return items
+
+    def barrier(self):
+        pass
+
+    def allreduce(self, value):
+        return self.size * value
+
+    def gather(self, value, root=0):
+        return value
+
+    bcast = gather
+
+    def allgather(self, value):
+        return [value] * self.size
+
+
+def signal_after(boundaries: int) -> None:
+    """Let a job without MPI get SIGUSR1 at a certain step. One from outside would come at any step, or too late."""
+    from taskgraph.rank.alone import Alone
+    from taskgraph.steps_loop import stride
+
+    begins, passed = Alone.begins, []
+
+    def counted(self, epoch):
+        if len(passed) == boundaries:
+            signal.raise_signal(signal.SIGUSR1)
+        passed.append(epoch)
+        return begins(self, epoch)
+
+    stride.GROWTH, Alone.begins = 1, counted
+    Alone.needs_boundary = lambda self: True
+
+
+def all_digits(value: object) -> str:
+    import numpy as np
+
+    if torch := sys.modules.get("torch"):
+        torch.set_printoptions(precision=20, threshold=sys.maxsize)
+    if pandas := sys.modules.get("pandas"):
+        pandas.set_option("display.precision", 20, "display.max_rows", None, "display.max_columns", None)
+    with np.printoptions(precision=20, floatmode="unique", threshold=sys.maxsize):
+        return repr(value)
+
+
+def run_script(
+    script: str, folder: str, environ: dict[str, str], stop_after: int | None, as_rank: int | None, with_steps: bool
+) -> None:
+    signal.alarm(LIMIT_S)
+    os.chdir(folder)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    globals()["__name__"] = "fork_server"  # so that the functions of this file are no part of the program
+    for number, name in enumerate(["stdout", "stderr"], 1):
+        os.dup2(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), number)
+    os.environ.update(environ)
+    if stop_after is not None:
+        signal_after(stop_after)
+    if with_steps:
+        PlainComm.loop = sys.modules["taskgraph"].steps
+    if as_rank is not None:  # as `taskgraph.run` does
+        for seed in (random.seed, sys.modules["numpy.random"].seed):
+            seed(as_rank)
+    module = types.ModuleType("__main__" if as_rank is None else "program")
+    module.__file__, sys.argv = script, [script]
+    sys.modules[module.__name__] = module
+    exec(compile(Path(script).read_text(encoding="utf-8"), script, "exec", dont_inherit=True), vars(module))
+    result = module.result if as_rank is None else module.main(PlainComm(as_rank, module.TASKS))
+    expected = all_digits(module.EXPECTED) if hasattr(module, "EXPECTED") else None
+    Path(folder, "found").write_text(json.dumps([all_digits(result), expected]))
+
+
+def serve(libraries: Sequence[str]) -> None:
+    for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph.run_loop.api"]:
+        importlib.import_module(name)
+    gc.freeze()  # or the first collection in each fork would copy most of its memory
+    for line in sys.stdin:
+        if pid := os.fork():
+            print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
+            continue
+        status = 1
+        try:
+            run_script(*json.loads(line))
+            threading._shutdown()  # `taskgraph.steps` ends its job there
+            status = 0
+        except SystemExit as ended:
+            status = ended.code
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            sys.stderr.flush()
+            os._exit(status)
+
+
+if __name__ == "__main__":
+    serve(sys.argv[1:])
