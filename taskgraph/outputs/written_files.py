@@ -130,7 +130,7 @@ class WrittenFiles:
         Only two things may be taken away: what follows that content, and what the code before the loop has just written
         into a new file. Anything else may be the work of somebody else.
         """
-        file = Path(path)
+        file = Path(path := os.path.realpath(path))  # old snapshots have the path as the program gave it
         if not file.exists():
             file.parent.mkdir(parents=True, exist_ok=True)
             file.touch()
