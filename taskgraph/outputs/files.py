@@ -216,8 +216,9 @@ class OutputFiles:
     def _take_over(self) -> list[Change]:
         """Return records that say which files the code before the loop has made its own."""
         ownership = Ownership()
-        with self._unrecorded(), suppress(DamagedJournal):
+        with self._unrecorded():
             for record in self._recorder.records_of_start() if self._recorder else ():
+                ownership.forget_state(record.paths[-1])  # what the other ranks have written is not in these records
                 ownership.take(record)
         paths = {path for path, one in ownership.files.items() if one.is_ours}
         paths |= {one.removeprefix(f"{self._root}/") for one in self.written.emptied if self._follows(one)}
@@ -243,7 +244,7 @@ class OutputFiles:
         assert self._config is not None
         journal = self._journal
         # A journal whose name does not say when it was born does not say whether it is finished either.
-        if any((one / "finished").exists() or not born_of(one.name) for one in self._places.journals()):
+        if any(os.path.exists(one / "finished") or not born_of(one.name) for one in self._places.journals()):
             journal.previous.begin()
             say(f"what this run overwrites of the finished one is kept in {shown(journal.previous.directory)}")
         for logs in map(ChangeLogs, self._places.starts()):

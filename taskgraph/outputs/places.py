@@ -85,12 +85,15 @@ class JournalPlaces:
 
     def is_relaunch(self) -> bool:
         """Return whether this command has left a job unfinished, and is going to resume it."""
+        if not os.access(self.directory, os.W_OK):  # it is another user's
+            return False
         if self._attempt is not None and self._attempt.has_state:
             return True
         if from_environment("resume", self._environ) == "never":
             return False
         same = (name for name in self._all_journals() if f"-{self.command:x}-" in name and _PASSING not in name)
-        return any(not (self.directory / name / "finished").exists() for name in same)
+        own = (self.directory / name for name in same if os.access(self.directory / name, os.W_OK))
+        return any(not (journal / "finished").exists() for journal in own)
 
     def oldest_birth(self) -> int:
         """Return when the first of the jobs began that this launch may turn out to be. 0: that is not known."""

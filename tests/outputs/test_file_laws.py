@@ -433,6 +433,20 @@ def test_ranks_have_logs_of_their_own_and_their_common_file_goes_back(tmp_path):
 
 
 @pytest.mark.soak
+def test_a_file_that_the_ranks_make_together_is_their_own_beside_an_older_journal(tmp_path):
+    (tmp_path / HOME / "of-script.py").mkdir(parents=True)
+    source = f"""{APPEND}
+    with open("common", "a", buffering=1) as common:
+        comm.Barrier(), print("head", file=common), comm.Barrier()
+    for step in tg.steps(4):
+        append("common", step), comm.Barrier()
+        step == 2 and die_once()
+    """
+    done = run(write(tmp_path, source))
+    assert (tmp_path / "common").read_text() == lines("head", "head", 0, 0, 1, 1, 2, 2, 3, 3), done
+
+
+@pytest.mark.soak
 def test_without_locks_a_program_that_asks_whether_it_resumes_is_told_that_its_files_are_not_back(tmp_path):
     before = """    import fcntl
     def lockf(*arguments):
