@@ -167,7 +167,8 @@ class CheckpointCatalog:
         """Remove checkpoints that are no longer needed, except `busy`, which is being written."""
         there = self._look()
         others = {run: heartbeat for run, heartbeat in self.store.heartbeats().items() if run != self._run}
-        for run in others.keys() - self._reported:  # one of the two was silent for so long that the other began
+        begun = {run for run, heartbeat in others.items() if heartbeat.has_begun}  # the others are being refused
+        for run in begun - self._reported:  # one of the two was silent for so long that the other began
             log.warning(
                 "ANOTHER RUN of job %r %s writes its checkpoints to %s as well: give one of them another name. Neither "
                 "removes the checkpoints of the other; the next run of this name resumes from the run that began last",
@@ -175,7 +176,7 @@ class CheckpointCatalog:
                 others[run].describe(),
                 self.store.url,
             )
-        self._reported |= others.keys()
+        self._reported |= begun
         finished, keep = self.store.finished(own=True), self._config.keep_checkpoints
         old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), keep, finished)
         if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting

@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -109,6 +110,28 @@ def find_live(store: CheckpointStore, own: Heartbeat, clock: Callable[[], float]
         time.sleep(_POLL_S)
 
 
+def refuse_second_run(config: Config) -> None:
+    """Raise `UsageError` if a job is running, before any rank of another run has started.
+
+    The ranks check that too, but by then the script may have emptied the files that the running job writes.
+    """
+    assert config.checkpoint is not None
+    with suppress(CheckpointError):  # the ranks say what is wrong with the store
+        store = CheckpointStore(config.checkpoint, config.name, patience_s=0)
+        seen = find_live(store, first_heartbeat("", alone=True))
+        if seen.lives is not None:
+            raise _refusal(store, seen.lives)
+        for run in seen.gone:  # or the ranks would wait as long again
+            store.remove_heartbeat(run)
+
+
+def _refusal(store: CheckpointStore, other: Heartbeat) -> UsageError:
+    return UsageError(
+        f"job {store.job!r} is running {other.describe()}, and writes its checkpoints to {store.url} as well: end "
+        "that run first, or give this one another name= or checkpoint="
+    )
+
+
 def _signs_of(heartbeat: Heartbeat, own: Heartbeat) -> ProcessSigns:
     """Check the processes of a run, if it has the same user and machine: others may be hidden from this process."""
     if (heartbeat.machine, heartbeat.user) != (own.machine, own.user):
@@ -174,10 +197,7 @@ class HeartbeatWriter:
         try:
             seen = find_live(self.store, self._heartbeat, self._clock)
             if seen.lives is not None and not self._is_again:  # else the next checkpoint warns of the other run
-                raise UsageError(
-                    f"job {self.store.job!r} is running {seen.lives.describe()}, and writes its checkpoints to "
-                    f"{self.store.url} as well: end that run first, or give this one another name= or checkpoint="
-                )
+                raise _refusal(self.store, seen.lives)
             for run in seen.gone:
                 ask(self.store, partial(self.store.remove_heartbeat, run))
             self.mark_begun()

@@ -8,13 +8,16 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from taskgraph.checkpoints.place import locate
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
-from taskgraph.config import refuse_unknown
+from taskgraph.config import Config, refuse_unknown
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
@@ -150,7 +153,12 @@ def run(
                 say(text)
             click.echo(shlex.join(line))
             return
-        idempotent = _idempotent(words)
+        config = shown_config(words, os.environ)
+        if config is not None and _has_heartbeat(config):
+            from taskgraph.checkpoints.heartbeat import refuse_second_run  # imports NumPy, as below
+
+            refuse_second_run(config)
+        idempotent = _idempotent(words, config)
         if idempotent is not None and (finished := idempotent.finished_run()) is not None:
             say(finished.describe())
             return
@@ -171,8 +179,15 @@ def run(
     sys.exit(status)
 
 
-def _idempotent(words: Sequence[str]) -> IdempotentCommand | None:
-    config = shown_config(words, os.environ)
+def _has_heartbeat(config: Config) -> bool:
+    """Return whether a run of a job has left a heartbeat in a directory. Only the ranks may reach another store."""
+    with suppress(TaskgraphError, OSError):
+        if config.checkpoint is not None and (place := locate(config.checkpoint, os.environ)).is_local:
+            return any(Path(place.path, config.name).glob("live.*"))
+    return False
+
+
+def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentCommand | None:
     if config is None or config.checkpoint is None or config.resume != "idempotent":
         return None
     from taskgraph.cli.idempotent import IdempotentCommand  # imports NumPy, which other supervisors do without

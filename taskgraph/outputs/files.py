@@ -594,7 +594,9 @@ class OutputFiles:
         if self._leader is None or self._config is None:
             return
         with self._unrecorded():
-            self._leader.conclude(self.mark.segment)
+            self._leader.conclude(
+                self.mark.segment, [one for one in self._places.starts() if one != self._places.start]
+            )
             if self._config.proof is not None:
                 with suppress(OSError, DamagedJournal):
                     outputs = self._journal.outputs(self._is_named)

@@ -268,6 +268,18 @@ class FileJournal:
         self._carry_out(plan, 0, ())
         return {path: why for path, why in plan.left.items() if why}
 
+    def keep_destroyed(self, start: Path) -> list[str]:
+        """Move into the stash what another launch has destroyed of the outputs. Return their paths."""
+        outputs = self.logs.ownership(self.logs.spans(), is_strict=False).files
+        records = ChangeLogs(start).read_start()
+        destroyed = [one for one in records if one.kind in WITH_COPY and one.other and one.path in outputs]
+        undoer = Undoer(self.root, self.directory.parent, self.stash)
+        for record in destroyed:
+            undoer.keep_copy(record)
+        if destroyed:
+            shutil.rmtree(start)
+        return [str(self.root / one.path) for one in destroyed]
+
     def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
         """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""
         aside = f"{self.directory.name}/end.{secrets.token_hex(4)}"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.checkpoints.store import CheckpointStore
@@ -73,8 +74,14 @@ class JournalLeader:
                 # A later undo of these steps leaves them, and the code before the loop cannot remove them for good.
                 journal.logs.append(segment, [Change("ours", LOOP, "", path) for path in back])
 
-    def conclude(self, segment: int) -> None:
-        """Find the last files that may differ, when the program has ended on all ranks."""
+    def conclude(self, segment: int, starts: Iterable[Path]) -> None:
+        """Find the last files that may differ, when the program has ended on all ranks.
+
+        Parameters
+        ----------
+        starts
+            The directories of the launches that were refused meanwhile.
+        """
         if self.due is not None:
             self.put_back(segment)
         self.trimmer.join()
@@ -82,6 +89,11 @@ class JournalLeader:
             unwritten = {str(path) for path in self._journal.stash.clear_out()}
             self._report.name(dict.fromkeys(unwritten.intersection(of_threads), reasons.THREAD), self._journal)
             self._of_threads.unlink(missing_ok=True)
+        for start in starts:
+            with suppress(OSError):
+                self._report.name(
+                    dict.fromkeys(self._journal.keep_destroyed(start), reasons.SECOND_START), self._journal
+                )
         self._report.collect(self._journal)
         if self._config.checkpoint is None:
             with suppress(OSError):

@@ -115,7 +115,8 @@ def plan_undo(
     at_stake = {path for one, _ in history.judged if history.may_undo(one) for path in one.paths}
     found = history.disturbances(at_stake)
     held = {path for path, standing in history.after.files.items() if standing.writers}
-    found = {**now.claims(at_stake - found.keys(), held), **found}
+    # A claim says more than that somebody has changed a file.
+    found |= now.claims({path for path in at_stake if found.get(path, reasons.DISTURBED) == reasons.DISTURBED}, held)
 
     stay = dict.fromkeys(paths, refusal) if refusal else _without_way_back(condensed(history.steps), now)
     walk, plan = _walk_back(history, found, stay, now)

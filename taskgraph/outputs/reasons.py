@@ -14,7 +14,7 @@ ELSEWHERE = "they lie outside of this copy of the run"
 TEMPORARY = "they were there before the job, in a temporary or system directory; to roll them back, use outputs="
 
 # They are not as the job has left them.
-MISSING = "they are missing: they were moved, compressed or removed"
+MISSING = "they were missing at a resume: somebody has moved, compressed or removed them"
 SHORTER = "they are shorter than the job has left them: they were edited, or a lost host had not written them out"
 
 # The journal does not have the way back.
@@ -33,4 +33,5 @@ WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
 # Found while the job runs.
 PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"
 THREAD = "a thread writes them, and has not written again all that was undone: it may belong to earlier steps"
+SECOND_START = "a second start of this job has overwritten or removed them; their old content is in undone/"
 UNSYNCED = "they could not be synced to the disk for a checkpoint"

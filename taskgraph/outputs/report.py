@@ -89,7 +89,7 @@ def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
     passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
     if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
         stash = journal.stash.directory
-        kept = f"; what that took away is in {shown(stash)} until the job writes it again" if stash.exists() else ""
+        kept = f"; what that took away is in {shown(stash)}" if stash.exists() else ""
         say(f"undid the later changes to {listed(undone)}{kept}")
 
 

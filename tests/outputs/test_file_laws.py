@@ -17,7 +17,7 @@ import pytest
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.outputs import reasons
 from taskgraph.outputs.journal import HOME
-from tests.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, lines, resumed, tree
+from tests.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree
 from tests.scripts import LIMIT_S, run, start, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
@@ -259,6 +259,31 @@ def test_a_job_leaves_the_copies_of_another_one_that_is_being_relaunched(tmp_pat
         assert run(script, ranks=1, env={"CASE": "b"}).status == 0
         assert job.finish(LIMIT_S).status == 0
     assert tree(tmp_path) == {f"{case}/{step}": b"%d\n" % step for case in "ab" for step in range(8)}
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("is_computed", [False, True])
+def test_a_second_start_beside_the_running_job_is_refused_before_its_script_or_else_is_named(tmp_path, is_computed):
+    source = f"""
+        log = open("log", "w", buffering=1)
+        for step in tg.steps(8, name={"'job'.lower()" if is_computed else "'job'"}):
+            print(step, file=log)
+            step == 5 and say("waits")
+            while step == 5 and not os.path.exists("once.refused"):
+                time.sleep(0.05)
+    """
+    script = write(tmp_path, source)
+    with start(script, ranks=1, checkpoint="saved") as job:
+        job.wait_for_line("^waits", LIMIT_S)
+        assert "job 'job' is running" in run(script, ranks=1, checkpoint="saved").stderr
+        (tmp_path / "once.refused").touch()
+        done = job.finish(LIMIT_S)
+    assert "ANOTHER RUN" not in done.stderr
+    if is_computed:
+        assert is_named(done, "log", reasons.SECOND_START)
+        assert kept(tmp_path).decode() == lines(*range(6))
+    else:
+        assert (tmp_path / "log").read_text() == lines(*range(8))
 
 
 @pytest.mark.soak
