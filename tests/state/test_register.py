@@ -281,7 +281,8 @@ def test_a_package_offers_an_adapter_that_is_loaded_with_its_library(tmp_path):
                 last = count.add()
             return last
         tg.run(plain)
-        loaded = {name.rpartition(".")[2] for name in sys.modules if ".adapters." in name}
+        folders = "taskgraph.adapters.libraries.", "taskgraph.run_loop.adapters."
+        loaded = {name.rpartition(".")[2] for name in sys.modules if name.startswith(folders)}
         print("teach" in sys.modules, sorted(loaded - {"rich", "_compressed", *sys.stdlib_module_names}))
         print(tg.run(counts, tasks=2, rehearse=True))
         import wave
