@@ -162,7 +162,8 @@ class Config:
     seed: int = 0
     """Seed of every ``ctx.rng``, at least 0."""
     strict: int = 0
-    """1: a job with `taskgraph.steps` ends with an error as soon as it is not protected."""
+    """1: a job with `taskgraph.steps` ends with an error as soon as it is not protected. A graph does not resume with
+    another command line."""
     rehearse: int = 0
     """1: before each step or epoch, build each task anew and restore it, as a failure would. For a graph program this
     works in one process only."""

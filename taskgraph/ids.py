@@ -20,7 +20,7 @@ Epoch: TypeAlias = int
 Generation: TypeAlias = int
 """Counts how often tasks were given to ranks: 0 at the start, one more after each failure."""
 
-Tag: TypeAlias = str | int
+Tag: TypeAlias = "str | int | tuple[Tag, ...]"
 """The user's name of a channel between two tasks."""
 
 

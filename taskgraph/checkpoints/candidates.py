@@ -7,13 +7,14 @@ access is repeated for a while, and then the run ends. Only damage lets a run pa
 from __future__ import annotations
 
 import logging
+import shlex
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from taskgraph.checkpoints.inputs import ARGUMENTS, differences
+from taskgraph.checkpoints.inputs import ARGUMENTS, command_line, differences
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
@@ -135,6 +136,8 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
         log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
     differs = _difference(complete[0], config) if complete else None
     if differs is None:
+        if complete and again is None:
+            _compare_command_lines(complete[0], config)
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
             log.warning("job %r finds its checkpoints in %s, and writes new ones to %s", store.job, former, store.url)
         return Candidates(tuple(complete), damaged, extended)
@@ -148,6 +151,21 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
         f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, go on with the new inputs by "
         "resume='changed', or start from scratch with resume='never', which abandons the old state"
     )
+
+
+def _compare_command_lines(manifest: Manifest, config: Config) -> None:
+    """Warn if a checkpoint was written with another command line. Raise `UsageError` if the job is strict."""
+    before, now = manifest.arguments, command_line(config)
+    if before is None or now is None or before == now or config.resume == "changed":
+        return
+    message = (
+        f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r} when checkpoint {manifest.name} of "
+        f"job {config.name!r} was written. If this is another case, give it another name=, or start from scratch with "
+        "resume='never'. If it is the same, say so by resume='changed', or give inputs= with what must stay the same"
+    )
+    if config.strict:
+        raise UsageError(f"the job is strict, and does not resume: {message}")
+    log.warning("the job resumes, although %s", message)
 
 
 def _start_finished_job(store: CheckpointStore, config: Config) -> None:

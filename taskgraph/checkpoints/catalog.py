@@ -6,6 +6,7 @@ import logging
 import time
 from dataclasses import dataclass
 
+from taskgraph.checkpoints.inputs import command_line
 from taskgraph.checkpoints.place import without_login
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
@@ -86,6 +87,7 @@ class CheckpointCatalog:
         self.store = store
         self.is_after_error = False
         self._config = config
+        self._arguments = command_line(config)
         self._run = run
         self._resume_point = resume_point
         self._number: int | None = None
@@ -137,6 +139,7 @@ class CheckpointCatalog:
             sizes=sizes,
             base=base if base is not None and self.store.has_changes(name) else None,
             after_error=self.is_after_error,
+            arguments=self._arguments,
         )
         self.store.complete(manifest)
         self._complete[name] = manifest

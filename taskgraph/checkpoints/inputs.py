@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import datetime
+import os
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -11,7 +13,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from taskgraph.config import Inputs
+from taskgraph.config import Config, Inputs
+from taskgraph.system.invocation import temporary_directories, with_moves
 from taskgraph.tasks.canonical import Parts, digest, entries, refuse
 
 _MOST = 1000
@@ -45,6 +48,18 @@ def describe(inputs: object, name: str = "inputs") -> Inputs:
         return ()
     described = tuple(_entries(inputs, name))
     return described if len(described) <= _MOST else ((name, _text(inputs, name)),)
+
+
+def command_line(config: Config) -> tuple[str, ...] | None:
+    """Return the arguments of the program, or None if the job has inputs, which tell better what matters.
+
+    A loop always has inputs. The temporary directory of a batch job is replaced by the name of its variable, because
+    the next batch job has another one.
+    """
+    if config.inputs:
+        return None
+    variables = {path: f"${name}" for name, path in temporary_directories(os.environ).items()}
+    return tuple(with_moves(word, variables) for word in sys.argv[1:])
 
 
 def differences(before: Inputs, now: Inputs) -> list[str]:

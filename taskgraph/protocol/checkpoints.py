@@ -101,6 +101,8 @@ class Manifest:
         ``checkpoint=`` names (`taskgraph.checkpoints.place`).
     after_error
         Whether it was written because an error has ended the job.
+    arguments
+        The command line of a job without inputs, after the name of its program. None: it was not recorded.
     """
 
     job: str
@@ -118,6 +120,7 @@ class Manifest:
     started: tuple[float, int] = (0.0, 0)
     revision: int = REVISION
     after_error: bool = False
+    arguments: tuple[str, ...] | None = None
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -138,6 +141,7 @@ class Manifest:
                 "sizes": self.sizes,
                 "base": None if self.base is None else str(self.base),
                 "after_error": self.after_error,
+                "arguments": self.arguments,
             },
             separators=(",", ":"),
         ).encode()
@@ -195,6 +199,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         started=started,
         revision=int(fields.get("revision", 0)),
         after_error=bool(fields.get("after_error")),
+        arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
     )
 
 

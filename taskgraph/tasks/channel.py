@@ -88,9 +88,13 @@ def channel_key(channel: ChannelId) -> int:
 
 
 def checked_tag(tag: object) -> Tag:
-    """Return a tag as a plain str or int. Raise UsageError if it is not valid."""
+    """Return a tag as a plain str or int, or a plain tuple of tags. Raise UsageError if it is not valid."""
+    if isinstance(tag, tuple):
+        return tuple(checked_tag(part) for part in tag)
     if isinstance(tag, bool) or not isinstance(tag, str | int):
-        raise UsageError(f"tag={tag!r} is a {type(tag).__name__}: a channel's tag is a str or an int")
+        raise UsageError(
+            f"tag={tag!r} is a {type(tag).__name__}: a channel's tag is a str or an int, or a tuple of these"
+        )
     # Subclasses, such as numpy.str_ and enumerations, are equal to the plain value, so they must name the same channel.
     if isinstance(tag, str):
         if any("\ud800" <= letter <= "\udfff" for letter in tag):

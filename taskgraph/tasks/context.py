@@ -102,7 +102,7 @@ class Context:
         Raises
         ------
         UsageError
-            A task id is out of range, or the tag is neither str nor int.
+            A task id is out of range, or the tag is no str, int or tuple of these.
         """
         try:
             known = self._inbound.get((task, tag))
@@ -123,7 +123,7 @@ class Context:
         Raises
         ------
         UsageError
-            A task id is out of range, or the tag is neither str nor int.
+            A task id is out of range, or the tag is no str, int or tuple of these.
         """
         try:
             known = self._outbound.get((task, tag))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, Protocol, TypeAlias
 
@@ -13,6 +14,8 @@ from taskgraph.tasks.channel import InboundChannel, OutboundChannel
 
 Compute: TypeAlias = Callable[[Any, Any], object]
 """A function that is called as ``compute(ins, outs)``, with two tuples of channels."""
+
+_SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class HasCompute(Protocol):
@@ -47,7 +50,7 @@ class Processor(Protocol):
 def compute_of(processor: Compute | HasCompute) -> Compute:
     """Return the `compute` method of a processor, or the processor itself if it is a function."""
     if type(processor) is MethodType or type(processor) is FunctionType:
-        _check_parameters(processor)
+        _check_function(processor)
         return processor
     compute = getattr(processor, "compute", processor)
     if not callable(compute):
@@ -55,15 +58,32 @@ def compute_of(processor: Compute | HasCompute) -> Compute:
             f"processor={processor!r} is neither callable nor has a compute method: "
             "compose a function of (ins, outs), or an object with compute(ins, outs)"
         )
+    _refuse_if_suspending(compute)
     return compute
 
 
-def _check_parameters(function: MethodType | FunctionType) -> None:
-    """Raise UsageError if a function cannot be called with two arguments."""
+def _refuse_if_suspending(compute: Any) -> None:
+    """Raise UsageError if a call would only create a generator or a coroutine, and run none of the processor's code."""
+    while isinstance(compute, partial):
+        compute = compute.func
+    function = compute if inspect.isroutine(compute) else type(compute).__call__
+    code = getattr(function, "__code__", None)
+    if code is None or not code.co_flags & _SUSPENDS:
+        return
+    what, keyword = ("a generator", "yield") if code.co_flags & inspect.CO_GENERATOR else ("a coroutine", "await")
+    raise UsageError(
+        f"processor {function.__qualname__} is {what} function, so a call would not run its body: write a plain "
+        f"function. Where it would {keyword}, end it, and compose the rest as another processor"
+    )
+
+
+def _check_function(function: MethodType | FunctionType) -> None:
+    """Raise UsageError if a function cannot be called with two arguments, or if a call would not run it."""
     is_method = type(function) is MethodType
     plain = function.__func__ if isinstance(function, MethodType) else function
     code = getattr(plain, "__code__", None)
-    if code is None or code.co_flags & inspect.CO_VARARGS:
+    if code is None or code.co_flags & (inspect.CO_VARARGS | _SUSPENDS):
+        _refuse_if_suspending(plain)
         return
     most = code.co_argcount - is_method
     if not most - len(plain.__defaults__ or ()) <= 2 <= most:

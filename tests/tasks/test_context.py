@@ -72,7 +72,7 @@ def test_what_is_no_task_is_refused(task):
         asks(lambda ctx: ctx.inbound(task, "a"))
 
 
-@pytest.mark.parametrize("tag", [1.5, None, True, ("a",), ["a"], b"a"])
+@pytest.mark.parametrize("tag", [1.5, None, True, ("a", 1.5), ("a", [1]), ["a"], b"a"])
 def test_a_tag_is_a_text_or_a_number(tag):
     with pytest.raises(tg.UsageError, match=r"tag=.* a channel's tag is a str or an int"):
         asks(lambda ctx: ctx.inbound(2, tag))

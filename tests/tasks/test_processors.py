@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from functools import partial
 
 import numpy as np
 import pytest
@@ -304,3 +305,45 @@ def test_what_was_got_is_let_go_when_its_processor_has_computed():
         things.clear()
 
     assert run(compose, epochs=3) == 0
+
+
+def yields(ins, outs):
+    yield
+
+
+async def awaits(ins, outs):
+    pass
+
+
+class Yielding:
+    def compute(self, *channels):
+        yield
+
+
+class CalledAndYielding:
+    def __call__(self, ins, outs):
+        yield
+
+
+@pytest.mark.parametrize(
+    "processor", [yields, awaits, partial(yields), Yielding(), Yielding().compute, CalledAndYielding()]
+)
+def test_a_processor_whose_call_would_not_run_its_body_is_refused(processor):
+    with pytest.raises(tg.UsageError, match=r"processor \S+ is a (generator|coroutine) function"):
+        run(lambda ctx, epoch: ctx.compose(processor))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_each_tuple_is_a_tag_of_its_own(ranks):
+    tags = [("halo", 1), ("halo", "1"), ("halo", (1,)), "('halo', 1)"]
+    received = []
+
+    def send(ctx, epoch):
+        for number, tag in enumerate(tags):
+            ctx.compose(put(number), outs=ctx.outbound(1, tag))
+
+    def receive(ctx, epoch):
+        ctx.compose(get_into(received), ins=[ctx.inbound(0, tag) for tag in reversed(tags)])
+
+    assert run(send, receive, ranks=ranks, epochs=3) == 0
+    assert received == [3, 2, 1, 0] * 3
