@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from taskgraph.errors import UsageError
+from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.topology import Topology
 from taskgraph.rank.base_job import BaseJob
+from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.tasks.linkage import Linkage
 
 
@@ -84,3 +88,7 @@ class Job(BaseJob):
             raise UsageError(f"topology={topology!r} is not a topology: give an object like taskgraph.topology.Ring()")
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
+
+    def program(self) -> JobDefinition:
+        """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
+        return replace(super().program(), protect_objects=ProtectedObjects)

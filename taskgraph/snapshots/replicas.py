@@ -25,7 +25,7 @@ from taskgraph.snapshots.hooks import ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.unprotected import SharedGenerators, Unprotected
 from taskgraph.tasks.context import Context, EndMaker
-from taskgraph.tasks.framework import Framework, Saved, Stored
+from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.task import Task
@@ -55,6 +55,8 @@ class JobDefinition:
         Where the engine calls a loop program.
     handed_over
         The snapshots that other hosts have sent for the tasks of this rank.
+    protect_objects
+        Returns what saves the objects that a task has protected, given these by name. Only a graph has it.
     """
 
     config: Config
@@ -63,6 +65,7 @@ class JobDefinition:
     returns_result: bool = False
     hooks: ProgramHooks = field(default_factory=ProgramHooks)
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
+    protect_objects: Callable[[Task, Framework, Mapping[str, object]], SavedObjects] | None = None
 
 
 @dataclass(slots=True)
@@ -109,6 +112,11 @@ class Replica:
     def has_only_arrays(self) -> bool:
         """Whether the state consists of the same arrays at every boundary."""
         return not self.saved and self.framework.parts is None
+
+    @property
+    def objects(self) -> SavedObjects | None:
+        """The protected objects that are no arrays, if there are any. They come last."""
+        return self.saved[-1].objects if self.saved else None
 
     def __post_init__(self) -> None:
         self.calls = CommitCalls(self.task)
@@ -244,7 +252,9 @@ class Replicas:
         before, self._all, self.primaries = self._all, {}, []
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
-            replica = before.get(snapshot.task) or self._make(snapshot.task, True, snapshots)
+            replica = before.get(snapshot.task)
+            if replica is None or (replica.objects is not None and not replica.objects.can_roll_back):
+                replica = self._make(snapshot.task, True, snapshots)
             self._runner.caller = snapshot.task
             replica.names.put_back()
             committed_called[snapshot.task] = snapshots.restore(snapshot, replica)
@@ -335,7 +345,12 @@ class Replicas:
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
         framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
         task.init(framework)
-        replica = Replica(task_id, task, framework, framework.close_init())
+        state = framework.close_init()
+        if objects := framework.take_objects():
+            assert self._definition.protect_objects is not None  # the tasks of loops are ours, and protect none
+            saved = self._definition.protect_objects(task, framework, objects)
+            state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
+        replica = Replica(task_id, task, framework, state)
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
         replica.unprotected = Unprotected(task_id, task, saves=not replica.has_only_arrays, protected=replica.arrays)
         snapshots.declare(replica)

@@ -51,6 +51,10 @@ def contents(replica: Replica) -> dict[str, ProvenContent]:
         if isinstance(value, np.ndarray):
             found[name] = ProvenContent(list(leaves(value, name)), "")
             continue
+        if value.objects is not None:
+            digests = value.objects.digests().items()
+            found[name] = ProvenContent([(path, f"checksum {digest:016x}") for path, digest in digests], "")
+            continue
         data = bytes(value.save())
         try:
             found[name] = ProvenContent(leaves_of(data, name), "")

@@ -11,7 +11,7 @@ import ctypes
 import pickle
 import types
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 from weakref import ProxyTypes
 
@@ -72,7 +72,9 @@ class Entry(NamedTuple):
     is_opaque: bool = False
 
 
-def entries_of(roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool = True) -> dict[str, Entry]:
+def entries_of(
+    roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool = True, known: Container[int] = ()
+) -> dict[str, Entry]:
     """Return the entries of some variables and of all that they lead to, by path.
 
     Parameters
@@ -81,6 +83,8 @@ def entries_of(roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool
         The paths of the objects that the loop began with, by id. What lies within one is always named after this path.
     digests
         False: arrays, tensors and pickles are not read, and their digests mean nothing.
+    known
+        The ids of objects to skip, with all that only they lead to.
     """
     found: dict[str, Entry] = {}
     seen: dict[int, Entry] = {}
@@ -88,7 +92,7 @@ def entries_of(roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool
     while todo and len(found) < MOST_ENTRIES:
         slot = todo.popleft()
         value = slot.value
-        if type(value) in ProxyTypes or is_ours(value):
+        if type(value) in ProxyTypes or is_ours(value) or id(value) in known:
             continue
         if issubclass(type(value), ATOMS):
             found[slot.path] = Entry(slot, checksum(value))

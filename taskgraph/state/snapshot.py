@@ -154,7 +154,7 @@ class LoopState:
         load_adapters()
         look_at_names()
         self._frames, self._task = frames, task
-        self._leave_out = () if task is NO_TASK else (type(task),)
+        self._leave_out: tuple[type, ...] = () if task is NO_TASK else (type(task),)
         self._is_deep = False
         self._loaded: set[type] = set()
         self._weak: list[weakref.ref[Any]] = []
@@ -201,6 +201,10 @@ class LoopState:
     def _restore_outside(self, saved: SavedState) -> None:
         """Restore what `_take_outside` has returned."""
         settings.restore(saved.settings)
+
+    def _restore_holdings(self, saved: SavedState) -> None:
+        """Give the libraries back the objects that they hold for the program, such as open figures."""
+        holdings.restore(saved.variables)
 
     def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
         """Return the variables that the table of a checkpoint lists."""
@@ -496,7 +500,7 @@ class LoopState:
         for tensor, tables in saved.hooks:
             (kind_of(tensor) or Kind()).set_hooks(tensor, tables)
         restore_results(self.outside.cached | self._inner_cached, saved.results)
-        holdings.restore(saved.variables)
+        self._restore_holdings(saved)
         for of, frame in self._named_frames():
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars
             own = {name: saved.variables[name + of] for name in local if name + of in saved.variables}
@@ -573,6 +577,12 @@ class _FirstHooks:
             for name, table, hooks in tables:
                 yield f"{path}.{name}", table
                 yield from ((f"{path}.{name}[#{at}]", hook) for at, (_, hook) in enumerate(hooks))
+
+    def reset(self) -> None:
+        """Give each tensor the hooks that it had when the loop began."""
+        for _, tensor, kind, first in self._first:
+            if kind.hooks(tensor) != first:
+                kind.set_hooks(tensor, first)
 
     def changed(self) -> dict[str, tuple[Any, list[Hooks]]]:
         """Return the tensors whose hooks the loop has changed, with their hooks, by path."""

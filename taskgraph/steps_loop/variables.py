@@ -25,19 +25,19 @@ from taskgraph.state.constants import note_constants
 from taskgraph.state.covered import cover
 from taskgraph.state.cpython.flow import code_within, live_after
 from taskgraph.state.directories import InSharedDirectory
+from taskgraph.state.dry_run import unrestorable_among, views_among
 from taskgraph.state.entries import Entry, Slot, assign, entries_of, is_ours
 from taskgraph.state.gaps import Gap, how_to_register
 from taskgraph.state.globals import Globals
 from taskgraph.state.kinds import can_be_pickled
+from taskgraph.state.opaque import opaque_among
 from taskgraph.state.origin import is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler
 from taskgraph.state.snapshot import Found, LoopState, SavedState
 from taskgraph.state.walk import Among, Rules, Unkeepable, walk
-from taskgraph.steps_loop.dry_run import unrestorable_among, views_among
 from taskgraph.steps_loop.left_out import places_kept, without_place
-from taskgraph.steps_loop.opaque import opaque_among
 
 _PLAIN = (
     int,

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Protocol, TypeAlias, overload
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -18,16 +19,43 @@ from taskgraph.tasks.device_memory import DeviceMemory
 Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
 
+_Object = TypeVar("_Object")
+
 LARGE_STATE = 16 << 20
 """A loop whose state has more bytes asks its `SnapshotMemory` before each boundary."""
 
 
+class SavedObjects(ABC):
+    """All objects that a task protects. `taskgraph.graph.objects` implements this."""
+
+    @property
+    @abstractmethod
+    def can_roll_back(self) -> bool:
+        """Whether `load` can still restore them. If not, the task is built anew."""
+
+    @abstractmethod
+    def save(self) -> bytes:
+        """Return their state."""
+
+    @abstractmethod
+    def load(self, data: bytes) -> None:
+        """Restore them in place."""
+
+    @abstractmethod
+    def digests(self) -> dict[str, int]:
+        """Return a checksum of each value, by path. Equal states have equal checksums, but not equal bytes."""
+
+
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """Protected state that is not an array: functions that turn it into bytes, and back."""
+    """Protected state that is not an array: functions that turn it into bytes, and back.
+
+    They are the task's own, or those of its `objects`.
+    """
 
     save: Callable[[], bytes]
     load: Callable[[bytes], None]
+    objects: SavedObjects | None = None
 
 
 class SnapshotMemory(Protocol):
@@ -111,6 +139,7 @@ class Framework:
         self._open = True
         self._state: dict[str, NDArray[Any] | Saved] = {}
         self._given: dict[str, ArrayLike] = {}
+        self._objects: dict[str, object] = {}
         self.parts: SavedParts | None = None  # for programs that run a loop
 
     @cached_property
@@ -119,18 +148,23 @@ class Framework:
         return logging.getLogger(f"taskgraph.task.{self.task_id}")
 
     @overload
-    def protect(self, name: str, array: ArrayLike) -> NDArray[Any]: ...
+    def protect(self, name: str, array: NDArray[Any] | np.generic | complex) -> NDArray[Any]: ...
+    @overload
+    def protect(self, name: str, array: _Object, *, copy: Literal[False]) -> _Object: ...
+    @overload
+    def protect(self, name: str, array: object) -> Any: ...
     @overload
     def protect(self, name: str, *, save: Callable[[], bytes], load: Callable[[bytes], None]) -> None: ...
 
     def protect(
         self,
         name: str,
-        array: ArrayLike | None = None,
+        array: Any = None,
         *,
+        copy: bool = True,
         save: Callable[[], bytes] | None = None,
         load: Callable[[bytes], None] | None = None,
-    ) -> NDArray[Any] | None:
+    ) -> Any:
         """Protect state against failures. Call it in `init`.
 
         Parameters
@@ -138,22 +172,27 @@ class Framework:
         name
             Name of the state, unique within the task.
         array
-            Initial value. It is copied, in the same memory layout. The state is the array that `protect` returns: keep
-            that one, and change it in place.
+            An array, or anything else that NumPy turns into an array of numbers or text: it is copied, in the same
+            memory layout, and the state is the array that `protect` returns. Or any other object that `taskgraph.steps`
+            can save, such as a model, a dict, an empty list, or a tuple of such objects: the state is that object, with
+            all that it refers to. Keep what `protect` returns, and change it in place.
+        copy
+            False: protect the object itself even if NumPy could turn it into an array, such as a tensor or a list of
+            numbers.
         save, load
-            For state that is not an array, or whose size changes, instead of `array`. `save()` returns the state as
-            bytes at a boundary, `load(bytes)` restores it. Both may use only protected state and what `init` has set.
+            Instead of `array`: `save()` returns the state as bytes at a boundary, `load(bytes)` restores it. Both may
+            use only protected state and what `init` has set.
 
         Returns
         -------
-        numpy.ndarray or None
-            The protected array, writable and contiguous. The task owns it. None for `save` and `load`.
+        object
+            The protected array, writable and contiguous, or the protected object. None for `save` and `load`.
 
         Raises
         ------
         UsageError
-            The name is used already; the array contains Python objects; the array has more than its elements, such as a
-            masked array or a matrix; `protect` was called outside `init`.
+            The name is used already, or `protect` was called outside `init`. An object that cannot be saved ends the
+            job when `init` has returned.
         """
         self._check_name(name)
         if array is None:
@@ -163,17 +202,10 @@ class Framework:
             return None
         if save is not None or load is not None:
             raise UsageError(f"protect({name!r}) was given an array and save= or load=: use one or the other")
-        if isinstance(array, np.ndarray) and type(array) not in (np.ndarray, np.memmap, np.recarray):
-            raise UsageError(
-                f"protect({name!r}) was given a {type(array).__name__}, but only the elements would be protected: "
-                "protect numpy.asarray of it, and everything else (such as a mask) separately"
-            )
-        given = np.asarray(array)
-        if given.dtype.hasobject:
-            raise UsageError(
-                f"protect({name!r}) was given an array of dtype {given.dtype}, which holds Python objects: "
-                "use save= and load= for them"
-            )
+        given = _as_plain_array(array) if copy else None
+        if given is None:
+            self._objects[name] = array
+            return array
         column_major = given.flags.f_contiguous and not given.flags.c_contiguous
         state: NDArray[Any] = np.array(given, order="F" if column_major else "C", copy=True, subok=False)
         self._state[name], self._given[name] = state, array
@@ -190,8 +222,13 @@ class Framework:
             raise UsageError(
                 f"protect({name!r}) was called after init: call it in init, so that backups have the state too"
             )
-        if name in self._state:
+        if name in self._state or name in self._objects:
             raise UsageError(f"protect({name!r}) was called twice by task {self.task_id}: use another name")
+
+    def take_objects(self) -> dict[str, object]:
+        """Return the protected objects that are no arrays, by name, and forget them. For the framework."""
+        objects, self._objects = self._objects, {}
+        return objects
 
     def close_init(self) -> dict[str, NDArray[Any] | Saved]:
         """End `init`. Return the protected state in the order declared, each array as a view. For the framework.
@@ -206,3 +243,16 @@ class Framework:
         """Return the original arguments of `protect` by name, and drop the references to them. For the framework."""
         given, self._given = self._given, {}
         return given
+
+
+def _as_plain_array(value: Any) -> NDArray[Any] | None:
+    """Return a value as an array, or None if that would not hold all of its state."""
+    if isinstance(value, np.ndarray):
+        is_plain = type(value) in (np.ndarray, np.memmap, np.recarray) and not value.dtype.hasobject
+        return np.asarray(value) if is_plain else None
+    try:
+        array = np.asarray(value)
+    except Exception:  # the items differ in shape, or a library refuses, with an error of any type
+        return None
+    is_empty_container = array.shape == (0,) and not hasattr(value, "dtype")  # it is there to be filled
+    return None if array.dtype.hasobject or is_empty_container else array

@@ -56,9 +56,8 @@ def test_anything_that_makes_an_array_may_be_protected(value):
 
 
 @pytest.mark.parametrize("array", [np.array([None]), np.array([{}, 1]), np.zeros(2, [("a", "O")])])
-def test_an_array_of_objects_is_refused(array):
-    with pytest.raises(UsageError, match=r"protect\('state'\).*holds Python objects: use save= and load="):
-        framework().protect("state", array)
+def test_an_array_of_objects_is_protected_as_an_object(array):
+    assert framework().protect("state", array) is array
 
 
 class WithUnit(np.ndarray):
@@ -66,9 +65,8 @@ class WithUnit(np.ndarray):
 
 
 @pytest.mark.parametrize("array", [np.ma.zeros(3), np.zeros(3).view(WithUnit)], ids=["masked", "of the user's own"])
-def test_an_array_that_is_more_than_its_elements_is_refused(array):
-    with pytest.raises(UsageError, match=r"was given a \w+, but only the elements would be protected"):
-        framework().protect("x", array)
+def test_an_array_that_is_more_than_its_elements_is_protected_as_an_object(array):
+    assert framework().protect("x", array) is array
 
 
 def test_a_name_given_twice_is_refused():

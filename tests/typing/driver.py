@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 import taskgraph as tg
+from taskgraph.ids import Tag
 
 
 class Sum:
@@ -58,7 +59,7 @@ class Node(tg.Task):
     def give(self, ins: Sequence[tg.InboundChannel], outs: Sequence[tg.OutboundChannel]) -> None:
         for channel in outs:
             assert_type(channel.task, int)
-            assert_type(channel.tag, str | int)
+            assert_type(channel.tag, Tag)
             channel.put(self.weights)
             channel.get()  # type: ignore[attr-defined]
 
@@ -95,7 +96,7 @@ def main() -> int:
     except tg.GraphError as error:
         assert_type(error.task, int | None)
         if error.channel is not None:
-            assert_type(error.channel.tag, str | int)
+            assert_type(error.channel.tag, Tag)
     status: Any = job.start()
     assert_type(job.start(), int)
     return int(status)

@@ -1,0 +1,199 @@
+"""Save and restore the objects that a task protects, by the same means as the variables of a loop.
+
+All objects of a task are one part of its snapshot, and one pickle. So an optimizer still refers to the parameters of
+its model after a restore, also if the two are protected under different names.
+"""
+
+from __future__ import annotations
+
+import pickle
+import struct
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType, GeneratorType
+
+import numpy as np
+
+from taskgraph.checkpoints.file import memory_of
+from taskgraph.errors import UsageError
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.entries import Entry, Slot, assign, entries_of
+from taskgraph.state.kinds import kind_of
+from taskgraph.state.outside import Outside
+from taskgraph.state.packed import Large, Packed
+from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
+from taskgraph.state.walk import Unkeepable
+from taskgraph.tasks.context import Context
+from taskgraph.tasks.framework import Framework, SavedObjects
+from taskgraph.tasks.task import Task
+
+_OFFSET = struct.Struct("<Q")
+
+
+class _ObjectState(LoopState):
+    """Some objects by name, and all that they lead to.
+
+    A loop is restored only in a program that has just started. A task is also restored on a rank that survives, over
+    the changes of later epochs. So a snapshot may leave out nothing because it is still as `init` has made it.
+    """
+
+    def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
+        self._objects = dict(objects)
+        self.outside = Outside()
+        self.outside.objects["(framework)"] = framework
+        super().__init__((), task)
+        self._first = {path: known for path, known in self._first.items() if not self._found[path][0].flags.writeable}
+
+    @property
+    def found(self) -> Found:
+        """The objects that are restored in place, by path."""
+        return self._found
+
+    def entries(self) -> dict[str, Entry]:
+        """Return each value of the state by its path."""
+        slots = [Slot(name, value) for name, value in self._objects.items()]
+        return entries_of(slots, self._all_paths(), known={id(self._task)})
+
+    def apply(self, saved: SavedState) -> None:
+        """Fill the objects in place."""
+        for _, value, cls in self._types:
+            if type(value) is not cls:
+                value.__class__ = cls
+        self._hooks.reset()
+        super().apply(saved)
+
+    def _variables(self) -> dict[str, object]:
+        return dict(self._objects)
+
+    def _find(self, roots: Mapping[str, object]) -> Found:
+        self._leave_out += (Framework, Context)
+        return super()._find(self._objects)  # the other roots are generators of the thread, which all tasks share
+
+    def _named_frames(self) -> Iterator[tuple[str, FrameType]]:
+        return iter(())
+
+    def _let_arrays_end(self) -> None:
+        """Keep all arrays: the snapshot of an earlier boundary may still refer to one that the task has dropped."""
+
+    # The settings of the thread and what libraries hold belong to the process, not to one of its tasks.
+
+    def _take_outside(self) -> SavedOutside:
+        return [], [], None
+
+    def _restore_outside(self, saved: SavedState) -> None:
+        pass
+
+    def _restore_holdings(self, saved: SavedState) -> None:
+        pass
+
+    def _why_different(self, path: str) -> str:
+        return "init must do the same on each process. If it does, say how to save this object by tg.register"
+
+
+class ProtectedObjects(SavedObjects):
+    """The objects that a task has given to `Framework.protect`. Created when its `init` has returned.
+
+    Raises
+    ------
+    UsageError
+        An object cannot be restored in place.
+    """
+
+    def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
+        self._task, self._task_id = task, framework.task_id
+        load_adapters()
+        with self._explained():
+            roots = [root for name, value in objects.items() for root in _roots_of(name, value)]
+            self._state = _ObjectState(task, framework, objects)
+        attributes = attributes_of(task)
+        self._names = [
+            (names, root) for root in roots if (names := [name for name in attributes if attributes[name] is root])
+        ]
+
+    @property
+    def found(self) -> Found:
+        """The objects that are restored in place, by path."""
+        return self._state.found
+
+    @property
+    def can_roll_back(self) -> bool:
+        """Whether `load` can still restore the objects. Python cannot revive a generator that has ended."""
+        return not any(isinstance(value, GeneratorType) and value.gi_frame is None for value, _ in self.found.values())
+
+    def digests(self) -> dict[str, int]:
+        """Return a checksum of each protected value, by path."""
+        return {path: entry.digest for path, entry in self._state.entries().items()}
+
+    def check_names(self) -> None:
+        """Raise `UsageError` if the task has assigned other objects to all names of a protected one."""
+        attributes = attributes_of(self._task)
+        for names, root in self._names:
+            if not any(attributes.get(name) is root for name in names):
+                raise UsageError(
+                    f"self.{names[0]} of task {self._task_id} was a protected {type(root).__name__} when init "
+                    "returned, and is now something else: only the object that protect was given survives a failure. "
+                    "Change it in place, or protect a dict that holds it"
+                )
+
+    def save(self) -> bytes:
+        """Return the state of the objects."""
+        self.check_names()
+        with self._explained():
+            return _joined(self._state.take())
+
+    def load(self, data: bytes) -> None:
+        """Restore the objects in place, and their names, which an interrupted epoch may have changed."""
+        with self._explained():
+            self._state.restore(_split(data), needs_all=True)
+        for names, root in self._names:
+            for name in names:
+                assign(self._task, name, root)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except Unkeepable as error:
+            raise UsageError(f"task {self._task_id} cannot protect its objects: {error}") from error
+
+
+def _roots_of(name: str, value: object) -> Iterator[object]:
+    """Yield an object, or the items of a tuple. Raise `UsageError` if a restore could not change one of them."""
+    if isinstance(value, tuple):
+        for item in value:
+            yield from _roots_of(name, item)
+    elif isinstance(value, (*ATOMS, frozenset)) or kind_of(value) is None:
+        raise UsageError(
+            f"protect({name!r}) was given a {type(value).__name__}, which cannot be restored in place: protect a dict "
+            f'that holds it, as in self.state = framework.protect({name!r}, {{"value": ...}})'
+        )
+    else:
+        yield value
+
+
+def _joined(state: Packed) -> bytes:
+    """Return the large values, the pickle, and a table of their lengths, followed by the offset of that table.
+
+    The pickle's length varies, so it comes after the large values. They then stay in their blocks of the snapshot, of
+    which only the changed ones are stored and sent.
+    """
+    parts = [*map(_bytes_of, state.large), state.pickled]
+    lengths = [len(part) for part in parts]
+    return b"".join([*parts, pickle.dumps(lengths), _OFFSET.pack(sum(lengths))])
+
+
+def _bytes_of(value: Large) -> bytes | memoryview:
+    if isinstance(value, bytes):
+        return value
+    return memory_of(value if isinstance(value, np.ndarray) else value.copy())
+
+
+def _split(data: bytes) -> Packed:
+    """Return the state that `_joined` was given. Its large values are views of `data`."""
+    (table,) = _OFFSET.unpack(data[-_OFFSET.size :])
+    parts, start = [], 0
+    for length in pickle.loads(data[table : -_OFFSET.size]):
+        parts.append(np.frombuffer(data, np.uint8, length, start))
+        start += length
+    return Packed(parts[-1].tobytes(), tuple(parts[:-1]))
