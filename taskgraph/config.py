@@ -41,7 +41,7 @@ _CHOICES = {
     "resume": Resuming,
     "array": ArrayUse,
 }
-_SWITCHES = ("rehearse", "list_state", "watch", "strict")
+_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -161,9 +161,12 @@ class Config:
     """Expected time between two failures that only a checkpoint survives, in seconds, 1 to 1e9."""
     seed: int = 0
     """Seed of every ``ctx.rng``, at least 0."""
+    random_streams: int = 0
+    """1: a graph seeds the global generators of random numbers before each call of a task, from `seed`, the task, the
+    epoch and the processor."""
     strict: int = 0
-    """1: a job with `taskgraph.steps` ends with an error as soon as it is not protected. A graph does not resume with
-    another command line."""
+    """1: a graph or a job with `taskgraph.steps` ends with an error as soon as it is not protected. A graph also does
+    not resume with another command line."""
     rehearse: int = 0
     """1: before each step or epoch, build each task anew and restore it, as a failure would. For a graph program this
     works in one process only."""

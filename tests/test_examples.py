@@ -50,7 +50,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, "train", "regression"}
+    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, "train", "regression", "dropout"}
 
 
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
@@ -115,6 +115,14 @@ def test_a_graph_agrees_with_scikit_learn_and_has_the_same_bits_after_the_loss_o
     undisturbed = in_one_process(script)
     assert re.fullmatch(rf"{name}: .+ checksum [0-9a-f]{{8}}\n", undisturbed)
     assert killed(mpirun, script, "kill-host host=0 epoch=100 phase=send", ranks_per_host="2").stdout == undisturbed
+
+
+def test_the_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # PyTorch leaves a directory behind
+    script = EXAMPLES / "dropout.py"
+    undisturbed = in_one_process(script)
+    assert re.fullmatch(r"dropout: .+ checksum [0-9a-f]{8}\n", undisturbed)
+    assert killed(mpirun, script, "kill rank=1 epoch=100 phase=send").stdout == undisturbed
 
 
 def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:

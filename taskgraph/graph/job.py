@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
+from functools import partial
 
 from taskgraph.errors import UsageError
+from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.topology import Topology
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.replicas import JobDefinition
@@ -45,7 +49,7 @@ class Job(BaseJob):
         or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the
         difference. A path is compared by its name: use ``path.read_bytes()`` if the content matters.
     seed
-        Seed of ``ctx.rng`` of all tasks.
+        Seed of ``ctx.rng`` of all tasks, and with ``random_streams=True`` of the global generators of random numbers.
     etcd
         Endpoints of an etcd, as ``"host:port,host:port"`` or a sequence; None: the job starts its own.
     **options
@@ -91,4 +95,11 @@ class Job(BaseJob):
 
     def program(self) -> JobDefinition:
         """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
-        return replace(super().program(), protect_objects=ProtectedObjects)
+        program = super().program()
+        module = sys.modules.get(getattr(program.build, "__module__", None) or "__main__")
+        audit = partial(GraphAudit, {} if module is None else vars(module))
+        program = replace(program, protect_objects=ProtectedObjects, audit=audit)
+        if self.config.random_streams:
+            seed = self.config.seed
+            program = replace(program, build=partial(build_seeded, seed, program.build), wrap=partial(SeededTask, seed))
+        return program

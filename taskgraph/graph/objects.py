@@ -18,8 +18,11 @@ from taskgraph.checkpoints.file import memory_of
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.entries import Entry, Slot, assign, entries_of
+from taskgraph.state.dry_run import unrestorable_among, views_among
+from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of
+from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
+from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
@@ -50,10 +53,11 @@ class _ObjectState(LoopState):
         """The objects that are restored in place, by path."""
         return self._found
 
-    def entries(self) -> dict[str, Entry]:
+    def entries(self, *, digests: bool = True) -> dict[str, Entry]:
         """Return each value of the state by its path."""
         slots = [Slot(name, value) for name, value in self._objects.items()]
-        return entries_of(slots, self._all_paths(), known={id(self._task)})
+        without_task = Shortcuts(summary=lambda value: 0 if value is self._task else None)
+        return entries_of(slots, self._all_paths(), digests=digests, shortcuts=without_task)
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place."""
@@ -94,6 +98,11 @@ class _ObjectState(LoopState):
 class ProtectedObjects(SavedObjects):
     """The objects that a task has given to `Framework.protect`. Created when its `init` has returned.
 
+    Attributes
+    ----------
+    roots
+        These objects, with the items of a tuple in its place.
+
     Raises
     ------
     UsageError
@@ -104,22 +113,24 @@ class ProtectedObjects(SavedObjects):
         self._task, self._task_id = task, framework.task_id
         load_adapters()
         with self._explained():
-            roots = [root for name, value in objects.items() for root in _roots_of(name, value)]
+            self.roots = [root for name, value in objects.items() for root in _roots_of(name, value)]
             self._state = _ObjectState(task, framework, objects)
         attributes = attributes_of(task)
-        self._names = [
-            (names, root) for root in roots if (names := [name for name in attributes if attributes[name] is root])
-        ]
+        named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
+        self._names = [(names, root) for names, root in named if names]
 
-    @property
-    def found(self) -> Found:
-        """The objects that are restored in place, by path."""
-        return self._state.found
+    def gaps(self) -> Iterator[Gap]:
+        """Yield what a restore would not bring back, as far as can be told before the first epoch."""
+        yield from opaque_among(self._state.found)
+        entries = self._state.entries(digests=False).values()
+        yield from unrestorable_among(entries)
+        yield from views_among(entries)
 
     @property
     def can_roll_back(self) -> bool:
         """Whether `load` can still restore the objects. Python cannot revive a generator that has ended."""
-        return not any(isinstance(value, GeneratorType) and value.gi_frame is None for value, _ in self.found.values())
+        values = (value for value, _ in self._state.found.values())
+        return not any(isinstance(value, GeneratorType) and value.gi_frame is None for value in values)
 
     def digests(self) -> dict[str, int]:
         """Return a checksum of each protected value, by path."""

@@ -120,6 +120,8 @@ class BaseJob:
                 f"max_lost_s={program.config.max_lost_s} is for loops: a failure costs a graph program at most "
                 "protect_every epochs"
             )
+        if program.config.random_streams and program.returns_result:
+            raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")
         program = replace(program, config=numbered(program.config))
         launched = detect(os.environ)
         reporter = self._reporter(launched)

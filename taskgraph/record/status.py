@@ -9,6 +9,8 @@ from taskgraph.ids import Generation
 from taskgraph.record import bounds
 from taskgraph.record.model import Channel, Event, RankRecord, Variable
 
+_MAX_REASONS = 16
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
@@ -48,5 +50,5 @@ def merge(statuses: Sequence[Status]) -> Status:
         checkpoints=tuple(event for one in statuses for event in one.checkpoints),
         checkpoint_failure=next(filter(None, (one.checkpoint_failure for one in current)), None),
         boundary=max((one.boundary for one in statuses if one.boundary), key=lambda one: one.cost_s, default=None),
-        gaps=tuple(text for one in current for text in one.gaps),
+        gaps=tuple(dict.fromkeys(text for one in current for text in one.gaps))[:_MAX_REASONS],
     )

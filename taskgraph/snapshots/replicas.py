@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.hooks import ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
-from taskgraph.snapshots.unprotected import SharedGenerators, Unprotected
+from taskgraph.snapshots.unprotected import Unprotected
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
 from taskgraph.tasks.linkage import Linkage
@@ -57,6 +58,10 @@ class JobDefinition:
         The snapshots that other hosts have sent for the tasks of this rank.
     protect_objects
         Returns what saves the objects that a task has protected, given these by name. Only a graph has it.
+    wrap
+        Returns the object whose `init`, `set_epoch` and `exit` are called in place of those of a task.
+    audit
+        Makes the `Audit` of a rank. Only a graph has it.
     """
 
     config: Config
@@ -66,6 +71,8 @@ class JobDefinition:
     hooks: ProgramHooks = field(default_factory=ProgramHooks)
     handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
     protect_objects: Callable[[Task, Framework, Mapping[str, object]], SavedObjects] | None = None
+    wrap: Callable[[TaskId, Task], Task] = lambda task_id, task: task
+    audit: Callable[[JobDefinition], Audit] | None = None
 
 
 @dataclass(slots=True)
@@ -170,6 +177,30 @@ def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
         array.flags.writeable = True
 
 
+class Audit(Protocol):
+    """Looks for state that the tasks of a rank need, and do not protect.
+
+    Attributes
+    ----------
+    reasons
+        Why the job is not protected. Other threads read it, so it is replaced and never changed.
+    """
+
+    reasons: tuple[str, ...]
+
+    def build(self, make: Callable[[], Replica]) -> Replica:
+        """Call the function that builds a task and runs its `init`."""
+
+    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
+        """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
+
+    def look(self, epoch: Epoch) -> Epoch:
+        """Look at the tasks after an epoch. Return the epoch of the next look."""
+
+    def close(self) -> None:
+        """Stop watching the tasks, until the next `begin`."""
+
+
 class RestoreSource(Protocol):
     """The part of `SnapshotStore` from which tasks are restored."""
 
@@ -214,6 +245,8 @@ class Replicas:
         True until the last epoch has ended: then `shutdown` is no longer allowed.
     has_calls
         True if an `on_commit` call waits for a commit.
+    next_audit
+        The epoch after which `audit` is due.
     """
 
     def __init__(self, definition: JobDefinition, runner: EpochRunner, maker: EndMaker) -> None:
@@ -229,7 +262,8 @@ class Replicas:
         self.may_ask = True
         self.has_calls = False
         self._with_calls: set[CommitCalls] = set()
-        self._generators: SharedGenerators | None = None
+        self._audit = None if definition.audit is None else definition.audit(definition)
+        self.next_audit: Epoch = sys.maxsize
 
     def __iter__(self) -> Iterator[Replica]:
         return iter(self._all.values())
@@ -248,6 +282,7 @@ class Replicas:
             For each task that was restored from a slot or a checkpoint, the epoch up to which ``committed`` had been
             called.
         """
+        self.stop_audit()
         self.asked, self.may_ask = NO_END, True
         before, self._all, self.primaries = self._all, {}, []
         committed_called: dict[TaskId, Epoch] = {}
@@ -282,12 +317,13 @@ class Replicas:
             if known is None and generation:
                 self._call(replica, replica.task.became_backup)
         self._list_primaries()
-        if not generation and not self._definition.returns_result:  # loop programs have generators of their own
-            self._generators = SharedGenerators()
+        if self._audit is not None:
+            self.next_audit = self._audit.begin(self.primaries, restore.boundary)
         return committed_called
 
     def rehearse(self, boundary: Epoch, snapshots: RestoreSource) -> None:
         """Build each task anew and restore it, as if a failure had moved it to this rank."""
+        self.stop_audit()
         saved = {old.id: self.parts(old.id) for old in self.primaries}
         self._all, self.primaries = {}, []
         for task, parts in saved.items():
@@ -299,12 +335,14 @@ class Replicas:
             self._runner.caller = None
             self._promote(replica, boundary, 1)
         self._list_primaries()
+        if self._audit is not None:
+            self.next_audit = self._audit.begin(self.primaries, boundary)
 
     def _list_primaries(self) -> None:
         self.primaries.sort(key=lambda replica: replica.id)
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
-        self._tasks = [replica.task for replica in self.primaries]
+        self._tasks = [self._definition.wrap(replica.id, replica.task) for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
         self.bindings = [replica.names.bindings for replica in self.primaries]
 
@@ -332,6 +370,15 @@ class Replicas:
             self._call(replica, replica.task.became_primary)
 
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
+        """Build a task and run its `init`, and reserve memory for its snapshots."""
+        self._runner.caller = task_id
+        build = partial(self._build, task_id, is_primary)
+        replica = build() if self._audit is None else self._audit.build(build)
+        snapshots.declare(replica)
+        self._runner.caller = None
+        return replica
+
+    def _build(self, task_id: TaskId, is_primary: bool) -> Replica:
         """Build a task and run its `init`.
 
         Raises
@@ -339,12 +386,11 @@ class Replicas:
         UsageError
             The builder returned no `Task`.
         """
-        self._runner.caller = task_id
         task = self._definition.build(task_id)
         if not isinstance(task, Task):
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
         framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
-        task.init(framework)
+        self._definition.wrap(task_id, task).init(framework)
         state = framework.close_init()
         if objects := framework.take_objects():
             assert self._definition.protect_objects is not None  # the tasks of loops are ours, and protect none
@@ -353,8 +399,6 @@ class Replicas:
         replica = Replica(task_id, task, framework, state)
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
         replica.unprotected = Unprotected(task_id, task, saves=not replica.has_only_arrays, protected=replica.arrays)
-        snapshots.declare(replica)
-        self._runner.caller = None
         return replica
 
     def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:
@@ -381,9 +425,21 @@ class Replicas:
             if not replica.arrays:
                 self.bindings[at] = None
             at = first_changed(self.bindings, at + 1)
-        if self._generators is not None:
-            self._generators.warn_if_used()
-            self._generators = None
+
+    def audit(self, epoch: Epoch) -> None:
+        """Look for unprotected state after an epoch. Raises UsageError if there is some, and the job is strict."""
+        assert self._audit is not None
+        self.next_audit = self._audit.look(epoch)
+
+    @property
+    def why_unprotected(self) -> tuple[str, ...]:
+        """What the audit has found."""
+        return () if self._audit is None else self._audit.reasons
+
+    def stop_audit(self) -> None:
+        """Stop watching the tasks, since no further epoch follows in this generation."""
+        if self._audit is not None:
+            self._audit.close()
 
     def explained(self, error: BaseException) -> BaseException:
         """Return an error of user code, or one that explains it if an attribute is missing because of a failure."""
@@ -459,8 +515,10 @@ class Replicas:
 
     def exit(self, tasks: Iterable[TaskId]) -> None:
         """Call ``exit`` of tasks, as the job is over."""
+        self.stop_audit()
         for task in tasks:
-            self._call(self._all[task], self._all[task].task.exit)
+            replica = self._all[task]
+            self._call(replica, self._definition.wrap(task, replica.task).exit)
 
     def _call(self, replica: Replica, call: Callable[[], _Answer]) -> _Answer:
         """Call user code between two epochs or after the last one, when it may not call `on_commit`."""

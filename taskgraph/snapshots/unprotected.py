@@ -4,12 +4,11 @@ After a failure such a task continues from the state that `init` made, and its r
 over after the last epoch, calls `exit`, and the job ends because an attribute is missing. Few runs have such a failure.
 So every run checks, after the first epoch of a task, for two common mistakes: it draws random numbers from a generator
 that `init` made, or a method that runs between epochs or after the last one reads results that epochs have set or
-changed.
+changed. These are errors. `taskgraph.graph.audit` finds more, and warns.
 """
 
 from __future__ import annotations
 
-import logging
 import pickle
 import random
 from collections import defaultdict
@@ -26,8 +25,6 @@ from taskgraph.ids import TaskId
 from taskgraph.tasks.bytecode import instructions_of
 from taskgraph.tasks.canonical import digest
 from taskgraph.tasks.context import Context
-
-log = logging.getLogger(__name__)
 
 _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 _RESULTS = (int, float, complex, str, bytes, np.generic, np.ndarray)
@@ -56,7 +53,7 @@ class Unprotected:
             for name, value in vars(task).items()
             if type(value) in _GENERATORS and not saves
         }
-        read = frozenset().union(*(_read_by(getattr(type(task), method)) for method in _LAST))
+        read = read_after_epochs(task)
         self._results = {} if saves else {name: self._content(vars(task)[name]) for name in read & vars(task).keys()}
 
     def check(self, given: Collection[str]) -> None:
@@ -88,7 +85,7 @@ class Unprotected:
             if vars(self._task).get(name) is generator and pickle.dumps(generator) != state:
                 raise UsageError(
                     f"task {self.task_id} draws from self.{name}, which init has made: after a failure it would give "
-                    "the same numbers again. Draw from ctx.rng, or protect its state by save= and load="
+                    "the same numbers again. Draw from ctx.rng, or protect the generator"
                 )
 
     def _check_last(self, method: str) -> None:
@@ -138,26 +135,9 @@ def _protect(name: str) -> str:
     return f"Protect it, as in self.{name} = framework.protect({name!r}, ...), and write into it"
 
 
-class SharedGenerators:
-    """The random generators of NumPy and Python that all tasks of a process share."""
-
-    def __init__(self) -> None:
-        self._before = self._states()
-
-    @staticmethod
-    def _states() -> tuple[bytes, object]:
-        return pickle.dumps(np.random.get_state()), random.getstate()
-
-    def warn_if_used(self) -> None:
-        """Log a warning if something has drawn from them since this object was made."""
-        now = self._states()
-        for name, one, other in zip(("np.random", "random"), self._before, now, strict=True):
-            if one != other:
-                log.warning(
-                    "the first epoch has drawn from %s, which all tasks of a process share: the result depends on the "
-                    "number of processes, and differs after a failure. Draw from ctx.rng",
-                    name,
-                )
+def read_after_epochs(task: object) -> set[str]:
+    """Return the attributes that a task reads in `exit` or `committed`."""
+    return {name for method in _LAST for name in _read_by(getattr(type(task), method))}
 
 
 _LAST = ("exit", "committed")

@@ -106,6 +106,16 @@ class Generators(Protocol):
         """Return the state that follows from a seed."""
 
 
+class GeneratorsOfDevices(Protocol):
+    """What `Generators` may also have if they are several, or if their state holds more than random numbers."""
+
+    def seed(self, seed: int) -> None:
+        """Seed all of them."""
+
+    def positions(self) -> dict[str, object]:
+        """Return something that changes with each draw, for each generator by its name."""
+
+
 class Holding(Protocol):
     """Objects that a library holds for the program, such as open figures. `label` names one of them."""
 

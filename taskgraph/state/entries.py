@@ -11,7 +11,7 @@ import ctypes
 import pickle
 import types
 import warnings
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 from weakref import ProxyTypes
 
@@ -72,8 +72,29 @@ class Entry(NamedTuple):
     is_opaque: bool = False
 
 
+class Shortcuts(NamedTuple):
+    """How to make a table in less time, or of less.
+
+    Attributes
+    ----------
+    summary
+        Returns the digest of an object that is one entry and is not looked into, and None for other objects.
+    attributes
+        Returns the attributes of an object that count.
+    limit
+        The most entries.
+    """
+
+    summary: Callable[[Any], int | None] | None = None
+    attributes: Callable[[object], dict[str, object]] = attributes_without_caches
+    limit: int | None = None
+
+
+_NONE = Shortcuts()
+
+
 def entries_of(
-    roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool = True, known: Container[int] = ()
+    roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool = True, shortcuts: Shortcuts = _NONE
 ) -> dict[str, Entry]:
     """Return the entries of some variables and of all that they lead to, by path.
 
@@ -83,22 +104,22 @@ def entries_of(
         The paths of the objects that the loop began with, by id. What lies within one is always named after this path.
     digests
         False: arrays, tensors and pickles are not read, and their digests mean nothing.
-    known
-        The ids of objects to skip, with all that only they lead to.
+    shortcuts
+        What need not be looked at.
     """
     found: dict[str, Entry] = {}
     seen: dict[int, Entry] = {}
     todo = collections.deque(roots)
-    while todo and len(found) < MOST_ENTRIES:
+    while todo and len(found) < (shortcuts.limit or MOST_ENTRIES):
         slot = todo.popleft()
         value = slot.value
-        if type(value) in ProxyTypes or is_ours(value) or id(value) in known:
+        if type(value) in ProxyTypes or is_ours(value):
             continue
         if issubclass(type(value), ATOMS):
             found[slot.path] = Entry(slot, checksum(value))
             continue
         if id(value) not in seen:
-            seen[id(value)], inner = _entry(slot, paths, digests)
+            seen[id(value)], inner = _entry(slot, paths, digests, shortcuts)
             start = paths.get(id(value), slot.path)
             todo.extend(one._replace(path=start + one.path, parent=slot.path) for one in inner)
         if slot.path not in found or paths.get(id(slot.holder)) is not None:
@@ -128,19 +149,21 @@ class LeftOut(Missing):
 adapt(lambda cls: cls is LeftOut, HANDLE)
 
 
-def _entry(slot: Slot, paths: Mapping[int, str], digests: bool) -> tuple[Entry, list[Slot]]:
+def _entry(slot: Slot, paths: Mapping[int, str], digests: bool, shortcuts: Shortcuts) -> tuple[Entry, list[Slot]]:
     """Return the entry of an object, and the slots within it, each with its addition to the path."""
     value = slot.value
     if isinstance(value, Missing) or adapter_of(type(value)).is_whole or is_of_library(value):
         return Entry(slot, 0, type(value).__name__), []
     try:
+        if shortcuts.summary is not None and (summary := shortcuts.summary(value)) is not None:
+            return Entry(slot, summary), []
         kind = kind_of(value)
         if kind is None and (adapter := adapter_of(type(value))).is_given and adapter.named_state:
             return Entry(slot, checksum(fingerprint(adapter.named_state(value) or {}, ())), type(value).__name__), []
         if kind is None or kind is REDUCED:
             return Entry(slot, digests and _digest_of_pickle(value), type(value).__name__, kind, is_opaque=True), []
         if kind is OBJECT:
-            attributes = attributes_without_caches(value).items()
+            attributes = shortcuts.attributes(value).items()
             return Entry(slot, 1, "object"), [Slot(f".{name}", one, value, name) for name, one in attributes]
         if kind is DICT and not (len(value) > MOST_ITEMS and checksum_of_atoms(value)):
             return Entry(slot, 2, "dict"), list(_items(value))

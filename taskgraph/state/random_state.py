@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import _random
 import ctypes
+import pickle
 import random
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from taskgraph._native.interpreter import exchange
-from taskgraph.state.adapter import libraries
+from taskgraph.state.adapter import GeneratorsOfDevices, libraries
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.tasks.pickled_names import THIRD_GENERATOR
@@ -156,6 +157,29 @@ def restore(states: States) -> None:
     others = states[2] if isinstance(states[2], dict) else {THIRD_GENERATOR: states[2]}
     for name, one in libraries.generators.items():
         one.restore(others.get(name))
+
+
+def positions() -> dict[str, object]:
+    """Return something that changes with each draw, for each of the process's generators by its name."""
+    found: dict[str, object] = {"random": _PYTHON.take(), "np.random": pickle.dumps(_numpy().take())}
+    for name, generators in libraries.generators.items():
+        if hasattr(generators, "positions"):
+            found |= cast(GeneratorsOfDevices, generators).positions()
+        else:
+            found[name] = pickle.dumps(generators.take())
+    return found
+
+
+def seed_all(seed: int) -> None:
+    """Seed the process's generators with a number of 128 bits."""
+    random.seed(seed)
+    # `random` is a Mersenne Twister too, and would give the same numbers for the same words.
+    np.random.seed([*np.frombuffer(seed.to_bytes(16, "little"), "<u4"), 1])
+    for generators in libraries.generators.values():
+        if hasattr(generators, "seed"):
+            cast(GeneratorsOfDevices, generators).seed(seed >> 65)
+        else:
+            generators.restore(generators.seeded(seed >> 96))
 
 
 def seed_thread(states: States, task: int) -> None:

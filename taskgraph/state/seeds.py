@@ -24,7 +24,8 @@ _ORIGINAL = {name: vars(_BASE)[name] for name in ("seed", "getstate", "setstate"
 _FIRST = _ORIGINAL["getstate"](random._inst)
 _RANDBITS = np.random.bit_generator.randbits  # type: ignore[attr-defined]
 
-_is_seeded = _has_entropy = False
+_is_seeded = False
+_unseeded_generators = 0
 _unseeded: set[int] = set()
 """Hashes of the states that were read without a seed. A library may put one back after a seed of its own."""
 
@@ -56,14 +57,20 @@ def is_seeded() -> bool:
 
 
 def _randbits(bits: int) -> int:
-    global _has_entropy
-    _has_entropy = _has_entropy or frame_of_program() is not None
+    global _unseeded_generators
+    if frame_of_program() is not None:
+        _unseeded_generators += 1
     return int(_RANDBITS(bits))
 
 
 def has_unseeded_generator() -> bool:
     """Return whether the program has made a generator of NumPy without a seed."""
-    return _has_entropy
+    return _unseeded_generators > 0
+
+
+def unseeded_generators() -> int:
+    """Return how many generators of NumPy the program has made without a seed."""
+    return _unseeded_generators
 
 
 def has_drawn_unseeded() -> bool:

@@ -247,6 +247,10 @@ class Context:
             self._changed = True
         return self._changed
 
+    def composed(self) -> list[Processor]:
+        """Return the processors that this epoch has composed so far. For the framework."""
+        return self._processors[: self._count]
+
     def graph(self) -> TaskGraph:
         """Return the composition as a plain value. For the framework."""
         return tuple(Ends(tuple(c.id for c in p.ins), tuple(c.id for c in p.outs)) for p in self._processors)

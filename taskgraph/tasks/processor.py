@@ -58,11 +58,11 @@ def compute_of(processor: Compute | HasCompute) -> Compute:
             f"processor={processor!r} is neither callable nor has a compute method: "
             "compose a function of (ins, outs), or an object with compute(ins, outs)"
         )
-    _refuse_if_suspending(compute)
+    refuse_if_suspending(compute)
     return compute
 
 
-def _refuse_if_suspending(compute: Any) -> None:
+def refuse_if_suspending(compute: Any) -> None:
     """Raise UsageError if a call would only create a generator or a coroutine, and run none of the processor's code."""
     while isinstance(compute, partial):
         compute = compute.func
@@ -83,7 +83,7 @@ def _check_function(function: MethodType | FunctionType) -> None:
     plain = function.__func__ if isinstance(function, MethodType) else function
     code = getattr(plain, "__code__", None)
     if code is None or code.co_flags & (inspect.CO_VARARGS | _SUSPENDS):
-        _refuse_if_suspending(plain)
+        refuse_if_suspending(plain)
         return
     most = code.co_argcount - is_method
     if not most - len(plain.__defaults__ or ()) <= 2 <= most:

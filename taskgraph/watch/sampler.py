@@ -14,7 +14,7 @@ import resource
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from taskgraph.engine.worker.worker import Worker
@@ -213,8 +213,14 @@ class Sampler:
             checkpoints=tuple(self._checkpoints),
             checkpoint_failure=self._checkpoint_failure,
             boundary=self._longest,
-            gaps=tuple(text[:1000] for text in getattr(self._program, "gaps", list)()) * (self._rank == 0),
+            gaps=tuple(text[:1000] for text in self._why_unprotected()),
         )
+
+    def _why_unprotected(self) -> Sequence[str]:
+        """Return why the job is not protected. All ranks of a loop know the same, and those of a graph their own."""
+        if self._program is None:
+            return self._worker.why_unprotected
+        return getattr(self._program, "gaps", list)() if self._rank == 0 else ()
 
 
 def next_sample_s(now: float, every_s: float) -> float:

@@ -10,7 +10,6 @@ from types import ModuleType
 
 import numpy as np
 import pytest
-from jobs import job_of
 from jobs import run as run_job
 
 import taskgraph as tg
@@ -415,15 +414,3 @@ def test_a_name_that_an_epoch_has_only_lent_is_given_back_where_a_failure_cuts_t
     assert sorted(line for line in done.stdout.splitlines() if "result" in line) == [
         "result 0 [255. 255.]", "result 1 [255. 255.]",
     ], done  # fmt: skip
-
-
-@pytest.mark.parametrize("draw", [np.random.random, random.random])
-def test_a_generator_that_tasks_share_is_warned_of_once(draw, caplog):
-    def compose(ctx, epoch):
-        ctx.compose(lambda ins, outs: draw())
-
-    assert job_of(compose, epochs=3).start() == 0
-    assert [record.message.partition(":")[0] for record in caplog.records] == [
-        f"the first epoch has drawn from {'np.random' if draw is np.random.random else 'random'}, "
-        "which all tasks of a process share"
-    ]

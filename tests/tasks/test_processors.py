@@ -347,3 +347,11 @@ def test_each_tuple_is_a_tag_of_its_own(ranks):
 
     assert run(send, receive, ranks=ranks, epochs=3) == 0
     assert received == [3, 2, 1, 0] * 3
+
+
+def test_a_generator_in_the_place_of_an_earlier_processor_is_refused():
+    def compose(ctx, epoch):
+        ctx.compose(yields if epoch else lambda ins, outs: None)
+
+    with pytest.raises(tg.UsageError, match="processor yields is a generator function"):
+        run(compose, epochs=2)

@@ -175,6 +175,7 @@ class Worker:
     def close(self) -> int:
         """Release all resources. Return the number of sends that MPI has not completed."""
         self._until_first_commit.close()
+        self._replicas.stop_audit()
         self._runner.close()
         return self._transport.close() if self._transport is not None else 0
 
@@ -197,6 +198,11 @@ class Worker:
     def primaries(self) -> list[Replica]:
         """The tasks that this rank runs."""
         return self._replicas.primaries
+
+    @property
+    def why_unprotected(self) -> tuple[str, ...]:
+        """The state that the tasks of a graph need on this rank, and do not protect."""
+        return self._replicas.why_unprotected
 
     def doing(self, frame: FrameType, *, was_held: bool, in_detail: bool) -> Doing:
         """Return what the main thread does, given its innermost frame. Compiled code has none of its own.
@@ -354,8 +360,11 @@ class Worker:
             self._handle_all()
         idle = self._composing.compose(epoch)
         self._runner.run()
-        if first_changed(self._replicas.bindings) >= 0:
-            self._replicas.check_changed_tasks()
+        replicas = self._replicas
+        if first_changed(replicas.bindings) >= 0:
+            replicas.check_changed_tasks()
+        if epoch >= replicas.next_audit:
+            replicas.audit(epoch)
         if self._transport is not None:
             if trace.hook is not None:
                 trace.hook("send.pending", None)

@@ -90,6 +90,19 @@ class DefaultGenerators:
             for index, one in enumerate(more[0][: devices.device_count()]):
                 devices.set_rng_state(_tensor_of(one), index)
 
+    def seed(self, seed: int) -> None:
+        """Seed the generators of the CPU and of all devices."""
+        if _devices() is None:
+            torch.default_generator.manual_seed(seed)  # `torch.manual_seed` formats a stack for each kind of device
+        else:
+            torch.manual_seed(seed)
+
+    def positions(self) -> dict[str, object]:
+        """Return the state of each generator, without the id of the next hook."""
+        of_cpu, _, *of_devices = self.take()
+        states = enumerate(of_devices[0] if of_devices else ())
+        return {"torch": of_cpu} | {f"torch on device {index}": state for index, state in states}
+
     def is_seeded(self) -> bool:
         """Return whether the script has seeded PyTorch."""
         return bool(torch.initial_seed() < _LONGEST_SEED)

@@ -1,0 +1,84 @@
+"""Train a PyTorch network with dropout and momentum on handwritten digits, as a graph of data-parallel tasks.
+
+Each task has a part of the images and a copy of the network. In each epoch the gradients are summed up a tree, their
+mean comes down again, and every task takes the same step. The result has the same bits on any number of processes, and
+after a failure.
+
+    python examples/dropout.py
+    TASKGRAPH_FAULTS="kill rank=1 epoch=100" mpirun --with-ft ulfm -n 4 python examples/dropout.py
+"""
+
+import sys
+import zlib
+
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+
+import taskgraph as tg
+
+TASKS, EPOCHS, BATCH, HELD_OUT = 4, 200, 32, 297
+
+torch.set_num_threads(1)  # the order of a sum, and so its bits, may depend on the number of threads
+digits = load_digits()
+images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
+
+
+class Learner(tg.Task):
+    def init(self, framework):
+        self.root = framework.task_id == 0
+        part = slice(HELD_OUT + framework.task_id, None, TASKS)
+        self.images, self.labels = images[part], labels[part]
+        torch.manual_seed(0)  # all tasks start with the same weights
+        model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        self.model, self.optimizer = framework.protect("net", (model, optimizer))
+
+    def set_epoch(self, ctx, epoch):
+        up, down = ctx.neighbors("parents"), ctx.neighbors("children")
+        ctx.compose(self.differentiate)
+        ctx.compose(self.add, ins=ctx.inbound(down, "sum"), outs=ctx.outbound(up, "sum"))
+        ctx.compose(self.descend, ins=ctx.inbound(up, "mean"), outs=ctx.outbound(down, "mean"))
+
+    def differentiate(self, ins, outs):
+        batch = torch.randint(len(self.labels), (BATCH,))
+        loss = nn.functional.cross_entropy(self.model(self.images[batch]), self.labels[batch])
+        gradients = torch.autograd.grad(loss, list(self.model.parameters()))
+        self.gradient = nn.utils.parameters_to_vector(gradients).numpy()  # used only within the epoch
+
+    def add(self, ins, outs):
+        self.gradient += sum(channel.get() for channel in ins)
+        for channel in outs:
+            channel.put(self.gradient)
+
+    def descend(self, ins, outs):
+        mean = self.gradient / TASKS if self.root else ins[0].get()
+        for channel in outs:
+            channel.put(mean)
+        parameters = list(self.model.parameters())
+        pieces = torch.from_numpy(mean).split([parameter.numel() for parameter in parameters])
+        for parameter, piece in zip(parameters, pieces, strict=True):
+            parameter.grad = piece.view_as(parameter)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def exit(self):
+        if not self.root:
+            return
+        self.model.eval()
+        accuracy = (self.model(images[:HELD_OUT]).argmax(dim=1) == labels[:HELD_OUT]).float().mean().item()
+        weights = nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
+        print(f"dropout: test accuracy {accuracy:.3f}, checksum {zlib.crc32(weights.tobytes()):08x}")
+        if accuracy < 0.9:
+            sys.exit(1)
+
+
+def main():
+    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1, random_streams=True, strict=True)
+    job.set_task_builder(lambda task_id: Learner())
+    job.add_topology(tg.topology.Tree(fanout=2))
+    return job.start()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

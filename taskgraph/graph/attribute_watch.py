@@ -1,0 +1,104 @@
+"""Report each access to some attributes of an object, for a while.
+
+A descriptor in the class stands in for each watched name, and leaves the values where they are, in the object's
+`__dict__`. So the object keeps its type, other attributes cost nothing, and nothing remains afterwards. A trace
+function would slow down all code, and displace a debugger.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable
+from types import FrameType
+from typing import Any
+
+OnAccess = Callable[[str, "FrameType | None"], None]
+"""Gets the name of an attribute, and the frame that reads it. None: the attribute is assigned or deleted."""
+
+_MISSING = object()
+
+_lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads, whose tasks share their classes
+_users: Counter[tuple[type, str]] = Counter()
+_callbacks: dict[int, OnAccess] = {}
+
+
+class _Spy:
+    """Stands in for an attribute. `default` is what the class itself had under that name."""
+
+    def __init__(self, cls: type, name: str) -> None:
+        self._cls, self._name = cls, name
+        self.default = vars(cls).get(name, _MISSING)
+
+    def __get__(self, owner: object, cls: type) -> Any:
+        if owner is not None:
+            self._report(owner, sys._getframe(1))
+            if self._name in vars(owner):
+                return vars(owner)[self._name]
+        value = _of_class(cls, self._name)
+        if value is _MISSING:
+            raise self._missing(owner)
+        return value
+
+    def __set__(self, owner: object, value: object) -> None:
+        self._report(owner, None)
+        vars(owner)[self._name] = value
+
+    def __delete__(self, owner: object) -> None:
+        self._report(owner, None)
+        if vars(owner).pop(self._name, _MISSING) is _MISSING:
+            raise self._missing(owner)
+
+    def _report(self, owner: object, frame: FrameType | None) -> None:
+        callback = _callbacks.get(id(owner))
+        if callback is not None:
+            callback(self._name, frame)
+
+    def _missing(self, owner: object) -> AttributeError:
+        message = f"{self._cls.__name__!r} object has no attribute {self._name!r}"
+        return AttributeError(message, name=self._name, obj=owner)
+
+
+def _of_class(cls: type, name: str) -> Any:
+    """Return what a class or its bases have under a name, as if nothing were watched."""
+    for base in cls.__mro__:
+        value = vars(base).get(name, _MISSING)
+        if isinstance(value, _Spy):
+            value = value.default
+        if value is not _MISSING:
+            return value
+    return _MISSING
+
+
+class AttributeWatch:
+    """Calls `on_access` for some attributes of an object, until `close`. Slots and properties are not watched."""
+
+    def __init__(self, owner: object, names: Iterable[str], on_access: OnAccess) -> None:
+        self._owner, self._cls = owner, type(owner)
+        with _lock:
+            self._names = [name for name in names if not hasattr(type(_of_class(self._cls, name)), "__get__")]
+            for name in self._names:
+                if not _users[self._cls, name]:
+                    setattr(self._cls, name, _Spy(self._cls, name))
+                _users[self._cls, name] += 1
+            _callbacks[id(owner)] = on_access
+
+    def close(self) -> None:
+        """Stop watching, and leave the class as it was."""
+        with _lock:
+            _callbacks.pop(id(self._owner), None)
+            for name in self._names:
+                _users[self._cls, name] -= 1
+                if not _users[self._cls, name]:
+                    del _users[self._cls, name]
+                    self._remove(name)
+
+    def _remove(self, name: str) -> None:
+        spy = vars(self._cls).get(name)
+        if not isinstance(spy, _Spy):  # the program has assigned the attribute of the class meanwhile
+            return
+        if spy.default is _MISSING:
+            delattr(self._cls, name)
+        else:
+            setattr(self._cls, name, spy.default)

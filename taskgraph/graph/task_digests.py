@@ -1,0 +1,109 @@
+"""Compute checksums of the attributes of a task, without its protected state, at a bounded cost."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Future
+from typing import Any
+
+import numpy as np
+from numpy.lib.array_utils import byte_bounds
+from numpy.typing import NDArray
+
+from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.attributes import lasting_attributes
+from taskgraph.state.digest import checksum
+from taskgraph.state.entries import Entry, Shortcuts, Slot, entries_of
+from taskgraph.state.kinds import is_data, kind_of, size_of_data
+from taskgraph.state.walk import Rules, walk
+
+Digests = dict[str, int]
+"""A checksum for each path within an attribute. The path of the attribute itself is empty."""
+
+MAX_VALUES = 10_000
+"""So many values of an attribute are compared, the nearest first. Of a longer container only the length is."""
+MAX_BYTES = 16 << 20
+"""Of a larger array only a sample is compared."""
+_SAMPLE = 4096
+
+
+class TaskDigests:
+    """Computes the checksums for one task.
+
+    Parameters
+    ----------
+    arrays, objects
+        Its protected arrays, and its other protected objects.
+    """
+
+    def __init__(self, task: object, arrays: Sequence[NDArray[Any]], objects: Iterable[object]) -> None:
+        self._task = task
+        self._memory = [byte_bounds(array) for array in arrays]
+        self._protected: dict[int, tuple[int, object]] = {}  # keeps the objects alive, so that no id is used twice
+        self.add_protected(objects)
+
+    def add_protected(self, objects: Iterable[object]) -> None:
+        """Leave out some objects from now on, and all that they lead to."""
+        roots = {str(index): value for index, value in enumerate(objects)}
+        for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)):
+            self._protected.setdefault(id(value), (len(self._protected), value))
+            if (array := _numbers_of(value)) is not None:
+                self._memory.append(byte_bounds(array))
+
+    def is_protected(self, value: object) -> bool:
+        """Return whether an object is protected, or shows memory that is."""
+        if id(value) in self._protected:
+            return True
+        array = _numbers_of(value)
+        if array is None:
+            return False
+        low, high = byte_bounds(array)
+        return any(start <= low and high <= end for start, end in self._memory)
+
+    def of_attribute(self, name: str) -> Digests:
+        """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
+        return {path: entry.digest for path, entry in self._entries(name).items()}
+
+    def exempt_paths(self, name: str, *, with_protected: bool) -> list[str]:
+        """Return the paths within an attribute that lead to scratch objects, and perhaps those to protected ones."""
+        values = ((path, entry.slot.value) for path, entry in self._entries(name, digests=False).items())
+        return [
+            path
+            for path, value in values
+            if id(value) in SCRATCH_OBJECTS or (with_protected and self.is_protected(value))
+        ]
+
+    def of_all(self) -> dict[str, Digests]:
+        """Return the checksums of each attribute."""
+        return {name: self.of_attribute(name) for name in list(vars(self._task))}
+
+    def _entries(self, name: str, *, digests: bool = True) -> dict[str, Entry]:
+        if name not in vars(self._task):
+            return {}
+        shortcuts = Shortcuts(self._summary, lasting_attributes, MAX_VALUES)
+        return entries_of([Slot("", vars(self._task)[name])], {}, digests=digests, shortcuts=shortcuts)
+
+    def _summary(self, value: Any) -> int | None:
+        """Return a checksum of a value that is not to be read as a whole, or None."""
+        if id(value) in self._protected:
+            return self._protected[id(value)][0]  # so that a name which switches between two of them has changed
+        if id(value) in SCRATCH_OBJECTS:
+            return 0
+        if value is self._task or isinstance(value, Future | np.memmap):  # reading these could take any time
+            return 0
+        if self.is_protected(value):
+            return 0
+        if isinstance(value, list | tuple | dict | set | deque) and len(value) > MAX_VALUES:
+            return len(value)
+        if size_of_data(value) > MAX_BYTES:
+            array = _numbers_of(value)
+            return 0 if array is None else checksum(array.flat[:: array.size // _SAMPLE | 1])
+        return None
+
+
+def _numbers_of(value: object) -> NDArray[Any] | None:
+    """Return the memory of an array or a tensor, or None if it has none on the host."""
+    kind = kind_of(value) if is_data(value) else None
+    memory = None if kind is None else kind.memory(value)
+    return memory.array if memory is not None and memory.array.size else None

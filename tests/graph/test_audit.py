@@ -1,0 +1,302 @@
+"""A graph that carries an unprotected value from epoch to epoch says so before any failure, and no other graph does."""
+
+from __future__ import annotations
+
+import pickle
+import random
+import re
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import scipy.sparse
+
+import taskgraph as tg
+from taskgraph.graph.audit import TIME_SHARE, next_look
+
+SHARED = np.random.default_rng(0)
+
+
+def job_with(first, step, *, setup=None, epochs=6, **options):
+    """Return a job of two tasks whose attribute `x` is ``first()`` after `init`. Each epoch calls ``step(task)``."""
+
+    class Node(tg.Task):
+        def init(self, framework):
+            self.w = framework.protect("w", np.ones(4))
+            self.x = first()
+            if setup is not None:
+                setup(self, framework)
+
+        def set_epoch(self, ctx, epoch):
+            self.ctx, self.epoch = ctx, epoch
+            ctx.compose(self.compute)
+
+        def compute(self, ins, outs):
+            self.w += 1
+            step(self)
+
+    job = tg.Job("audited", num_tasks=2, epochs=epochs, progress="off", **options)
+    job.set_task_builder(lambda task_id: Node())
+    return job
+
+
+@pytest.fixture
+def findings(capsys, caplog):
+    """Return a function that runs such a job, and returns what it calls not protected."""
+
+    def findings(*arguments, **options):
+        assert job_with(*arguments, **options).start() == 0
+        assert not caplog.records
+        return re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err)
+
+    return findings
+
+
+def zeros():
+    return np.zeros(4)
+
+
+def rebinds(task):
+    task.x = 0.9 * task.x + task.w
+
+
+def adds_in_place(task):
+    task.x += task.w
+
+
+def adds_to_part(task):
+    task.x[1:] += 1
+
+
+def counts(task):
+    task.x += 1
+
+
+def counts_in_dict(task):
+    task.x["calls"] = task.x.get("calls", 0) + 1
+
+
+def counts_in_object(task):
+    task.x.last = task.epoch
+    task.x.calls += 1
+
+
+def begins_in_first_epoch(task):
+    if task.epoch == 0:
+        task.x = 0
+    task.x += 1
+
+
+def scales_matrix(task):
+    task.x.data *= 2
+
+
+CARRIED = [
+    (zeros, rebinds),
+    (zeros, adds_in_place),
+    (zeros, adds_to_part),
+    (lambda: np.zeros(3 << 20), counts),
+    (zeros, lambda task: np.add(task.x, task.w, out=task.x)),
+    (int, counts),
+    (dict, counts_in_dict),
+    (list, lambda task: task.x.append(task.epoch)),
+    (set, lambda task: task.x.add(task.epoch)),
+    (lambda: SimpleNamespace(calls=0, last=0), counts_in_object),
+    (lambda: None, begins_in_first_epoch),
+    (lambda: (number for number in range(9)), lambda task: next(task.x)),
+    (lambda: iter(range(9)), lambda task: next(task.x)),
+    (lambda: [np.random.default_rng(0)], lambda task: task.x[0].random()),
+    (lambda: scipy.sparse.eye(3, format="csr"), scales_matrix),
+]
+
+
+@pytest.mark.parametrize(("first", "step"), CARRIED)
+def test_a_carried_value_of_any_type_is_named_once(findings, first, step):
+    assert findings(first, step) == ["self.x of task 0"]
+
+
+def assigns_first(task):
+    task.x = task.w * 2
+    task.w += task.x
+
+
+def fills_first(task):
+    task.x[: task.x.shape[0]] = task.epoch // 2 + 1
+    task.w += task.x
+
+
+def fills_under_another_name(task):
+    buffer = task.x
+    buffer[:] = task.w
+    task.w += buffer
+
+
+def writes_result_into_it(task):
+    np.multiply(task.w, 2, out=task.x)
+    task.w += task.x
+
+
+def copies_into_it(task):
+    np.copyto(task.x, task.w)
+    task.w += task.x
+
+
+def clears_first(task):
+    task.x.clear()
+    task.x.append(task.epoch)
+
+
+def assigns_part_first(task):
+    task.w *= task.x.rate
+    task.x.last = task.epoch
+    task.w += task.x.last
+
+
+def empties_again(task):
+    task.x.append(task.epoch)
+    task.w += task.x.pop()
+
+
+NOT_CARRIED = [
+    (zeros, assigns_first),
+    (zeros, fills_first),
+    (zeros, fills_under_another_name),
+    (zeros, writes_result_into_it),
+    (zeros, copies_into_it),
+    (list, clears_first),
+    (list, empties_again),
+    (lambda: SimpleNamespace(rate=2, last=0), assigns_part_first),
+    (lambda: tg.scratch([]), lambda task: task.x.append(task.epoch)),
+    (lambda: scipy.sparse.eye(4, format="csr"), lambda task: (task.x @ task.w, task.x.has_canonical_format)),
+    (zeros, lambda task: task.ctx.rng.random()),
+]
+
+
+@pytest.mark.parametrize(("first", "step"), NOT_CARRIED)
+def test_what_each_epoch_overwrites_or_leaves_alone_is_no_finding(findings, first, step):
+    assert findings(first, step) == []
+
+
+def test_a_view_of_protected_memory_is_no_finding(findings):
+    def setup(task, framework):
+        task.state = framework.protect("state", {"u": zeros()})
+        task.x = [task.w[1:], task.state["u"][1:]]
+
+    def step(task):
+        task.x[1] += task.x[0]
+
+    assert findings(list, step, setup=setup) == []
+
+
+@pytest.mark.parametrize(("first", "step"), [(zeros, adds_in_place), (lambda: [1], lambda task: task.x.append(1))])
+def test_the_line_to_paste_protects_the_value(findings, first, step):
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED, and the job is strict: self\.x of task 0") as refused:
+        job_with(first, step, strict=1).start()
+    line = str(refused.value).splitlines()[1].strip()
+    assert findings(first, step, setup=lambda self, framework: exec(line), strict=1) == []
+
+
+def test_one_save_function_covers_only_what_it_saves(findings):
+    def setup(task, framework):
+        task.saved = [0]
+        task.alias = {"of": task.saved}
+        framework.protect("saved", save=lambda: pickle.dumps(vars(task)["saved"]), load=print)
+
+    def step(task):
+        task.alias["of"].append(task.saved[-1] + 1)
+        task.x += 1
+
+    assert findings(int, step, setup=setup) == ["self.x of task 0"]
+
+
+def test_a_value_that_only_later_epochs_carry_is_found(findings, monkeypatch):
+    monkeypatch.setattr("taskgraph.graph.audit.TIME_SHARE", float("inf"))
+
+    def step(task):
+        if task.epoch > 20 and task.epoch % 2:
+            task.x += 1
+
+    assert findings(int, step, epochs=200) == ["self.x of task 0"]
+
+
+def test_looks_become_rarer_and_keep_to_their_share_of_the_time():
+    assert next_look(1000, running_s=1000, cost_s=0.001) == 1500
+    assert next_look(1000, running_s=0.01, cost_s=0.001) * 1e-5 * TIME_SHARE >= 0.001
+
+
+def test_a_result_that_only_exit_reads_is_named(capsys):
+    class Logging(tg.Task):
+        def init(self, framework):
+            self.losses = {}
+
+        def set_epoch(self, ctx, epoch):
+            self.losses[epoch] = 0.5
+            ctx.compose(lambda ins, outs: None)
+
+        def exit(self):
+            assert len(self.losses) == 3
+
+    job = tg.Job("logging", num_tasks=1, epochs=3)
+    job.set_task_builder(lambda task_id: Logging())
+    before = dict(vars(Logging))
+    assert job.start() == 0
+    assert "NOT PROTECTED: self.losses of task 0" in capsys.readouterr().err
+    assert vars(Logging).keys() - {"__slotnames__"} == before.keys()  # the watch has left nothing in the class
+
+
+@pytest.mark.parametrize(
+    ("name", "draw"), [("np.random", np.random.random), ("random", random.random), ("SHARED", SHARED.random)]
+)
+def test_a_draw_from_a_generator_that_tasks_share_is_named(findings, name, draw):
+    assert findings(int, lambda task: draw()) == [name]
+
+
+@pytest.mark.parametrize("draw", [np.random.random, SHARED.random, lambda: np.random.default_rng().random()])
+def test_an_init_that_draws_other_values_each_time_is_named(draw):
+    with pytest.raises(tg.UsageError, match=r"self\.x of task 0 is different each time that init runs"):
+        job_with(draw, lambda task: task.x, strict=1).start()
+
+
+def test_an_init_may_draw_after_a_seed_or_into_protected_state_or_from_its_own_stream(findings):
+    def seeded():
+        np.random.seed(1)
+        return np.random.random()
+
+    def protected(task, framework):
+        task.x = framework.protect("x", np.random.random(3))
+
+    assert findings(seeded, lambda task: task.x) == []
+    assert findings(int, lambda task: task.x, setup=protected) == []
+    assert findings(np.random.random, lambda task: task.x, random_streams=1) == []
+
+
+def test_the_second_init_leaves_the_generators_as_they_were():
+    seen = []
+    np.random.seed(3)
+    assert job_with(np.random.random, lambda task: seen.append(task.x), epochs=1).start() == 0
+    assert seen == np.random.RandomState(3).random(2).tolist()
+
+
+FORGETFUL = """
+import sys, taskgraph as tg
+
+class Node(tg.Task):
+    def init(self, framework):
+        self.id, self.steps = framework.task_id, 0
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.count)
+
+    def count(self, ins, outs):
+        self.steps += self.id
+
+job = tg.Job("forgetful", 2, epochs=50, strict=1)
+job.set_task_builder(lambda task_id: Node())
+sys.exit(job.start())
+"""
+
+
+def test_a_finding_on_one_rank_ends_a_strict_job_on_all(mpirun):
+    done = mpirun.run(FORGETFUL, ranks=2)
+    assert done.status == 1, done
+    assert done.stderr.count("NOT PROTECTED, and the job is strict: self.steps of task 1 is carried") == 1, done
