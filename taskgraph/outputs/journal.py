@@ -111,6 +111,15 @@ class FileJournal:
         """Return the newest boundary. No snapshot is newer."""
         return max((one.first for one in self.logs.spans()), default=None)
 
+    def known_paths(self) -> set[str]:
+        """Return all files and directories that the job is known to have changed. This changes nothing."""
+        ownership = self.logs.ownership(self.logs.spans(), is_strict=False)
+        paths = {*ownership.files, *ownership.first}
+        with suppress(DamagedJournal):
+            _, pending = self._read_plan()
+            paths.update(path for one in (*pending.steps, *pending.facts) for path in one.paths)
+        return paths
+
     def outputs(self, is_named: Callable[[str], bool]) -> dict[str, bool]:
         """Return the paths of the outputs, and whether a call of `on_commit` has written each."""
         ownership = self.logs.ownership(self.logs.spans())
@@ -209,9 +218,7 @@ class FileJournal:
         if is_early and not _is_safe_early(plan, half_undone, start):
             return UndoPlan()
         self._join(plan, pending)
-        changes = (one for one in (*steps, *pending.steps) if one.kind not in ("boundary", "mkdir", "rmdir", "cached"))
-        undone = {path for one in changes for path in one.paths if path}
-        self.lineage.note(to.segment, launch or 0, undone)
+        self.lineage.note(to.segment, launch or 0, _changed_files([*steps, *pending.steps]))
         consumed = [self.directory / name for one in later for name in one.names]
         consumed += [log for one in starts if not is_early for log in one.glob("*.log")]
         self._carry_out(plan, to.segment, [os.path.relpath(one, self.directory) for one in consumed])
@@ -222,8 +229,9 @@ class FileJournal:
 
     def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
         """Return why the steps since a boundary cannot be undone, if so, and the files that no later log names."""
-        if not is_early and (undone := self.lineage.undone_before(to.segment, to.launch)) is not None:
-            return reasons.REWOUND, undone
+        if not is_early and (branch := self.lineage.branch_before(to.segment, to.launch)) is not None:
+            since = self.logs.read((one for one in spans if one.last >= branch.segment), is_strict=False)
+            return reasons.REWOUND, {*branch.undone, *_changed_files(since)}
         try:
             trimmed, owners = self.logs.owners()
             records = self.logs.read(spans)
@@ -318,16 +326,21 @@ class FileJournal:
 
     def _pending(self) -> UndoPlan:
         """Return the rest of an undo that was killed."""
+        consumed, plan = self._read_plan()
+        for name in consumed:
+            (self.directory / name).unlink(missing_ok=True)
+        return plan
+
+    def _read_plan(self) -> tuple[list[str], UndoPlan]:
+        """Return the logs that the stored plan stands for, and what is left of it."""
         try:
             text, _, done = (self.directory / "plan").read_bytes().partition(b"\n")
             consumed, steps, facts, left = json.loads(text)
         except FileNotFoundError:
-            return UndoPlan()
+            return [], UndoPlan()
         except ValueError:
             raise DamagedJournal("its plan is damaged") from None
-        for name in consumed:
-            (self.directory / name).unlink(missing_ok=True)
-        return UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
+        return consumed, UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
 
     def _as_it_is(self, fact: Change) -> Change:
         size, time = (fact.size >= 0 and self._status(fact.path)) or (0, 0)
@@ -355,6 +368,11 @@ class FileJournal:
         """Return True unless the times of the files are known to be the original ones."""
         born = self.directory / "born"
         return not born.exists() or born.read_text() != str(born.stat().st_mtime_ns)
+
+
+def _changed_files(records: Sequence[Change]) -> set[str]:
+    changes = (one for one in records if one.kind not in ("boundary", "mkdir", "rmdir", "cached", *FACTS))
+    return {path for one in changes for path in one.paths if path}
 
 
 def _is_safe_early(plan: UndoPlan, half_undone: set[str], starts: Sequence[Sequence[Change]]) -> bool:

@@ -16,7 +16,7 @@ from taskgraph.notices import say
 from taskgraph.outputs import claims, reasons
 from taskgraph.outputs.journal import FileJournal
 from taskgraph.outputs.recorder import FileRecorder
-from taskgraph.outputs.records import LOOP, Change, Progress
+from taskgraph.outputs.records import COMMIT, Change, Progress
 from taskgraph.outputs.report import FileReport, shown
 from taskgraph.outputs.trimming import Trimmer
 
@@ -72,7 +72,7 @@ class JournalLeader:
             if back := journal.taken.put_back():
                 self._report.name({str(journal.root / path): reasons.PUT_BACK for path in back}, journal)
                 # A later undo of these steps leaves them, and the code before the loop cannot remove them for good.
-                journal.logs.append(segment, [Change("ours", LOOP, "", path) for path in back])
+                journal.logs.append(segment, [Change("ours", COMMIT, "", path, reasons.PUT_BACK) for path in back])
 
     def conclude(self, segment: int, starts: Iterable[Path]) -> None:
         """Find the last files that may differ, when the program has ended on all ranks.

@@ -15,7 +15,9 @@ from taskgraph.outputs.logs import ChangeLogs
 _MOST_RESUMES, _MOST_PATHS = 20, 1000
 
 
-class _Resume(NamedTuple):
+class Resume(NamedTuple):
+    """From which boundary a launch has resumed, and the files that it has taken back there."""
+
     segment: int
     launch: int
     undone: list[str]
@@ -27,23 +29,23 @@ class Lineage:
     def __init__(self, logs: ChangeLogs) -> None:
         self._logs, self._file = logs, logs.directory / "resumes"
 
-    def _read(self) -> list[_Resume]:
+    def _read(self) -> list[Resume]:
         try:
-            return [_Resume(*one) for one in json.loads(self._file.read_bytes())]
+            return [Resume(*one) for one in json.loads(self._file.read_bytes())]
         except (OSError, ValueError):
             return []
 
-    def undone_before(self, segment: int, launch: int) -> list[str] | None:
-        """Return the files that a resume has taken back from a boundary to an earlier one. None: none has."""
+    def branch_before(self, segment: int, launch: int) -> Resume | None:
+        """Return the resume that has gone back beyond a boundary which some launch has taken. None: there is none."""
         last = next((one for one in reversed(self._read()) if one.segment < segment), None)
-        return None if last is None or last.launch == launch else last.undone
+        return None if last is None or last.launch == launch else last
 
     def note(self, segment: int, launch: int, undone: Collection[str]) -> None:
         """Note that a launch resumes from a boundary."""
         resumes = self._read()
         paths = {*undone, *(path for one in resumes if one.segment >= segment for path in one.undone)}
         resumes = [one for one in resumes if one.segment < segment]
-        resumes.append(_Resume(segment, launch, sorted(paths)[:_MOST_PATHS]))
+        resumes.append(Resume(segment, launch, sorted(paths)[:_MOST_PATHS]))
         try:
             self._logs.replace(self._file.name, json.dumps(resumes[-_MOST_RESUMES:]).encode())
         except OSError:  # without this entry the earlier ones would speak against the boundaries of this launch

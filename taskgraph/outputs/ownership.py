@@ -238,7 +238,9 @@ class Ownership:
             if in_loop and path in self.first:
                 self.first[path] = True
             if source != record.path:
-                self.files[rebased(path, source, record.path)] = old._replace(is_changed=old.is_changed or in_loop)
+                stamp = record.stamp if record.kind == "renamed" else old.stamp
+                moved = old._replace(is_changed=old.is_changed or in_loop, stamp=stamp)
+                self.files[rebased(path, source, record.path)] = moved
 
 
 def _changed(old: Standing, record: Change) -> Standing | None:

@@ -143,12 +143,12 @@ class JournalPlaces:
 
     def _has_changed_only_ours(self, start: Path) -> bool:
         """Return whether a launch that ended before it had a name has changed our files, and destroyed no others."""
-        records, ours = ChangeLogs(start).read_start(), set[str]()
-        for logs in map(ChangeLogs, self.journals()):
-            ownership = logs.ownership(logs.spans(), is_strict=False)
-            ours |= ownership.files.keys() | ownership.first.keys()
-        destroyed = {one.path for one in records if one.kind in WITH_COPY and one.other}
-        return destroyed <= ours and any(path in ours for one in records for path in one.paths)
+        records = ChangeLogs(start).read_start()
+        ours = {path for journal in self.journals() for path in FileJournal(journal).known_paths()}
+        destroyed = {one.path for one in records if one.kind in WITH_COPY and one.other and one.size}
+        if not all(path in ours or os.path.dirname(path) in ours for path in destroyed):
+            return False
+        return any(path in ours for one in records for path in one.paths)
 
     def clear(self, but: str = "") -> None:
         """Remove what earlier runs of this job have left. Without checkpoints, those that failed long ago."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from taskgraph.outputs import consistency, reasons
@@ -110,7 +111,7 @@ def plan_undo(
         Why the steps cannot be undone at all. What the code before the loop has destroyed still comes back.
     """
     cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
-    history = _History(before, steps, starts, now, is_whole=not refusal)
+    history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
     paths = {path for one, _ in history.judged if one.kind != "boundary" for path in one.paths}
     at_stake = {path for one, _ in history.judged if history.may_undo(one) for path in one.paths}
     found = history.disturbances(at_stake)
@@ -165,8 +166,10 @@ class _History:
         start = [record for one in starts for record in one]
         self.outputs.update(path for one in start if now.undoes_all for path in one.paths)
         _add_other_names(self.outputs, start)
-        for path in now.half_undone if is_whole else list(self.after.files):
-            self.after.forget_state(path)
+        half_undone = set(now.half_undone)
+        for path in list(self.after.files):
+            if not is_whole or (half_undone and not half_undone.isdisjoint(_with_parents(path))):
+                self.after.forget_state(path)
         self.at_failure = dict(self.after.files)
         self._found_by_start = self.at_failure.keys() & {one.paths[-1] for one in start if one.kind not in MAKES}
         self.appended = _appended_by_calls(start)
@@ -273,7 +276,8 @@ class _Walk:
     def _refuse(self, record: Change, why: str) -> None:
         for path in record.paths:
             self.block(path, why)
-            if record.phase != COMMIT and self._has_effect(record):
+            has_stayed = record.kind in FACTS and why != reasons.COMMITTED and self._now.status(path) is not None
+            if has_stayed or (record.phase != COMMIT and self._has_effect(record)):
                 self._plan.left[path] = self._plan.left[path] or why
         if record.phase == COMMIT and record.kind in FINDS:
             self._later[record.path] = record.size, record.time
@@ -325,6 +329,10 @@ def _carried_out(records: Sequence[Change], now: Surroundings) -> list[Change]:
     renames = (one for one in last.values() if one.kind == "renamed")
     announced = {one for one in renames if now.status(one.other) == (one.size, one.time)}
     return [one for one in records if one.kind != "cached" and one not in announced]
+
+
+def _with_parents(path: str) -> list[str]:
+    return [path, *map(str, PurePosixPath(path).parents)]
 
 
 def _concerns(record: Change, paths: Collection[str]) -> bool:
@@ -443,6 +451,6 @@ def _facts(
             facts.append(Change("ours", phase, "", path, why))
         elif standing.is_shared:
             facts.append(Change("shared", phase, "", path, why or standing.why_shared))
-        elif path in before.files:
-            facts.append(Change("gone", LOOP, "", path))
+        elif why or path in before.files:  # what stays now also stays when the job goes further back
+            facts.append(Change("gone", COMMIT if why else LOOP, "", path, why))
     return facts

@@ -124,7 +124,8 @@ class Undoer(NamedTuple):
 
     def _merge(self, source: Path, target: Path) -> None:
         """Give a file or directory its old name. If a new directory has that, move what is missing there."""
-        if not os.path.lexists(target) or target in self.pinned:
+        is_marker = _is_file(target) and not target.stat().st_size  # a later step has made it, and died before it wrote
+        if not os.path.lexists(target) or target in self.pinned or is_marker:
             self._put(source, target)
         elif source.is_dir() and target.is_dir() and not source.is_symlink():
             for one in list(source.iterdir()):

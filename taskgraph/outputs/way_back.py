@@ -13,6 +13,7 @@ from typing import BinaryIO, NamedTuple
 
 from taskgraph.errors import UsageError
 from taskgraph.notices import say
+from taskgraph.outputs import reasons
 from taskgraph.outputs.journal import NO_ROOM, Destination, FileJournal
 from taskgraph.outputs.places import JournalPlaces
 from taskgraph.outputs.records import LOOP, DamagedJournal
@@ -70,7 +71,12 @@ def go_back(
         say(f"the journal cannot be used: {error}. What it has kept is in {shown(journal.stash.directory)}")
         return UndoOutcome()
     tell_of_undo(plan, journal)
-    left = {str(journal.root / path): why for path, why in plan.left.items()}
+    # A file that another writer has changed in an earlier launch must not seem to lack only its copy.
+    shared = {one.path for one in plan.facts if one.kind == "shared" and one.other != reasons.UNRECORDED}
+    left = {
+        str(journal.root / path): reasons.DISTURBED if path in shared and why in reasons.WITHOUT_WAY_BACK else why
+        for path, why in plan.left.items()
+    }
     ours = {str(journal.root / one.path): one.phase for one in plan.facts if one.kind == "ours"}
     undone = [path for path, phase in ours.items() if phase == LOOP]
     return UndoOutcome(True, left, list(ours), undone, [str(journal.root / path) for path in plan.of_threads])

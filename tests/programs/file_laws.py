@@ -345,7 +345,8 @@ class Model:
             old, new = state.tree.get(path), now.get(path)
             is_added_to = None not in (old, new) and FOREIGN.sub(b"", new) == FOREIGN.sub(b"", old)
             is_marker = not old and not new  # a new empty file stays
-            is_given_up = path in self.named and (old is None or path in self.touched)  # put back, or shared
+            # A file that was named once may not be followed any more: it is shared, or the disk had no room for that.
+            is_given_up = path in self.named and (path in self.touched or self.was_full)
             is_of_others = path.startswith(("moved.", "theirs/")) or (old and OLDER in old and path in self.touched)
             if old != new and not (is_added_to or is_marker or is_given_up or is_of_others):
                 is_named = path in state.named or os.path.dirname(path) in state.named
