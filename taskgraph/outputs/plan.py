@@ -180,7 +180,8 @@ class _History:
 
     def has_outlasted(self, path: str) -> bool:
         """Return whether a file was there when the steps ended."""
-        return path in self._found_by_start or self._now.status(path) is not None
+        is_on_its_way = path in self._now.half_undone and path in self.at_failure  # an undo has yet to bring it back
+        return is_on_its_way or path in self._found_by_start or self._now.status(path) is not None
 
     def may_undo(self, record: Change) -> bool:
         """Return False for a record that no plan undoes."""
