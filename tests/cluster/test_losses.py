@@ -57,7 +57,7 @@ def test_after_a_host_whose_connections_close_the_job_goes_on_on_the_others(lab:
 
 
 def test_a_daemon_of_the_launcher_that_dies_takes_nothing_with_it(lab: Lab, job: Batch):
-    daemon = pids(lab, "n3", r"^/\S*prted ")  # where it is started by a script, that too, unless Slurm is faster
+    daemon = pids(lab, "n3", r"^(/\S*)?prted ")  # where it is started by a script, that too, unless Slurm is faster
     lab.run("n3", "sh", "-c", 'kill -9 "$@" || true', "sh", *daemon)
     assert_right(job)
     assert job.resumed()[0] >= SHORT - 1
