@@ -39,7 +39,7 @@ class Worker(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
         self.state = framework.protect("state", np.zeros(NBYTES // 8))
-        self.starts = []
+        self.starts = tg.scratch([])
 
     def set_epoch(self, ctx, epoch):
         self.starts.append(time.perf_counter())

@@ -66,12 +66,12 @@ class Node(tg.Task):
     """The exchange, written as a task. Between blocks of epochs it runs a block of the same length by hand."""
 
     def __init__(self, comm, what, block, work_s, protects):
-        self.by_hand, self.what, self.block, self.work_s = ByHand(comm, work_s), what, block, work_s
+        self.by_hand, self.what, self.block, self.work_s = tg.scratch(ByHand(comm, work_s)), what, block, work_s
         self.protects = protects
 
     def init(self, framework):
         self.id = framework.task_id
-        self.times = []
+        self.times = tg.scratch([])
         self.down, self.up = np.zeros(1), np.zeros(1)
         if self.protects:
             self.up = framework.protect("up", np.zeros(STATE))[:1]

@@ -47,7 +47,7 @@ class Node(tg.Task):
     """Exchanges a value with the other task. Task 0 measures the memory ten times."""
 
     def __init__(self, name, epochs, rows):
-        self.name, self.epochs, self.rows = name, epochs, rows
+        self.name, self.epochs, self.rows = name, epochs, tg.scratch(rows)
 
     def init(self, framework):
         self.id = framework.task_id

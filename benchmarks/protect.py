@@ -45,7 +45,7 @@ class Worker(tg.Task):
         if self.kind != "unprotected":
             self.state = framework.protect("state", self.state)
         self.changing = self.state[: int(KINDS[self.kind] * len(self.state))]
-        self.starts = []
+        self.starts = tg.scratch([])
 
     def set_epoch(self, ctx, epoch):
         self.starts.append(time.perf_counter())

@@ -33,7 +33,7 @@ class Node(tg.Task):
     """Sends a value around the ring. Task 0 measures the time of each block of epochs."""
 
     def __init__(self, block, protects, clock, took):
-        self.block, self.protects, self.clock, self.took = block, protects, clock, took
+        self.block, self.protects, self.clock, self.took = block, protects, clock, tg.scratch(took)
 
     def init(self, framework):
         self.id = framework.task_id

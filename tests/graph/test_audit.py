@@ -290,13 +290,20 @@ class Node(tg.Task):
     def count(self, ins, outs):
         self.steps += self.id
 
-job = tg.Job("forgetful", 2, epochs=50, strict=1)
+job = tg.Job("forgetful", 2, epochs=50)
 job.set_task_builder(lambda task_id: Node())
 sys.exit(job.start())
 """
 
 
 def test_a_finding_on_one_rank_ends_a_strict_job_on_all(mpirun):
-    done = mpirun.run(FORGETFUL, ranks=2)
+    done = mpirun.run(FORGETFUL, ranks=2, env={"TASKGRAPH_STRICT": "1"})
     assert done.status == 1, done
     assert done.stderr.count("NOT PROTECTED, and the job is strict: self.steps of task 1 is carried") == 1, done
+
+
+@pytest.mark.soak
+def test_the_record_has_the_findings_of_each_rank(mpirun, tmp_path):
+    done = mpirun.run(FORGETFUL, ranks=2, env={"TASKGRAPH_RECORD": str(tmp_path / "run.json")})
+    assert done.status == 0, done
+    assert "self.steps of task 1 is carried" in (tmp_path / "run.json").read_text()
