@@ -15,7 +15,7 @@ from taskgraph.outputs.logs import ChangeLogs
 _MOST_RESUMES, _MOST_PATHS = 20, 1000
 
 
-class Resume(NamedTuple):
+class ResumeEntry(NamedTuple):
     """From which boundary a launch has resumed, and the files that it has taken back there."""
 
     segment: int
@@ -29,13 +29,13 @@ class Lineage:
     def __init__(self, logs: ChangeLogs) -> None:
         self._logs, self._file = logs, logs.directory / "resumes"
 
-    def _read(self) -> list[Resume]:
+    def _read(self) -> list[ResumeEntry]:
         try:
-            return [Resume(*one) for one in json.loads(self._file.read_bytes())]
+            return [ResumeEntry(*one) for one in json.loads(self._file.read_bytes())]
         except (OSError, ValueError):
             return []
 
-    def branch_before(self, segment: int, launch: int) -> Resume | None:
+    def branch_before(self, segment: int, launch: int) -> ResumeEntry | None:
         """Return the resume that has gone back beyond a boundary which some launch has taken. None: there is none."""
         last = next((one for one in reversed(self._read()) if one.segment < segment), None)
         return None if last is None or last.launch == launch else last
@@ -45,7 +45,7 @@ class Lineage:
         resumes = self._read()
         paths = {*undone, *(path for one in resumes if one.segment >= segment for path in one.undone)}
         resumes = [one for one in resumes if one.segment < segment]
-        resumes.append(Resume(segment, launch, sorted(paths)[:_MOST_PATHS]))
+        resumes.append(ResumeEntry(segment, launch, sorted(paths)[:_MOST_PATHS]))
         try:
             self._logs.replace(self._file.name, json.dumps(resumes[-_MOST_RESUMES:]).encode())
         except OSError:  # without this entry the earlier ones would speak against the boundaries of this launch

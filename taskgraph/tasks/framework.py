@@ -174,11 +174,11 @@ class Framework:
         array
             An array, or anything else that NumPy turns into an array of numbers or text: it is copied, in the same
             memory layout, and the state is the array that `protect` returns. Or any other object that `taskgraph.steps`
-            can save, such as a model, a dict, an empty list, or a tuple of such objects: the state is that object, with
+            can save, such as a model, a dict, or a tuple of such objects: the state is that object, with
             all that it refers to. Keep what `protect` returns, and change it in place.
         copy
-            False: protect the object itself even if NumPy could turn it into an array, such as a tensor or a list of
-            numbers.
+            False: protect the object itself even if NumPy could turn it into an array, such as a tensor, a list of
+            numbers, or an empty list.
         save, load
             Instead of `array`: `save()` returns the state as bytes at a boundary, `load(bytes)` restores it. Both may
             use only protected state and what `init` has set.
@@ -254,5 +254,7 @@ def _as_plain_array(value: Any) -> NDArray[Any] | None:
         array = np.asarray(value)
     except Exception:  # the items differ in shape, or a library refuses, with an error of any type
         return None
-    is_empty_container = array.shape == (0,) and not hasattr(value, "dtype")  # it is there to be filled
+    # An empty queue is there to be filled. But an empty list may be the numbers of a task that has got no rows.
+    is_of_numbers = hasattr(value, "dtype") or isinstance(value, list | tuple | range)
+    is_empty_container = array.shape == (0,) and not is_of_numbers
     return None if array.dtype.hasobject or is_empty_container else array

@@ -85,7 +85,8 @@ class Stepping(tg.Task):
 
     def init(self, framework):
         made = self.make()
-        self.state = framework.protect("state", made, **self.how)
+        how = {"copy": False} if type(made) is list else self.how
+        self.state = framework.protect("state", made, **how)
         assert self.state is made
 
     def set_epoch(self, ctx, epoch):
@@ -159,7 +160,7 @@ import sys, numpy as np, taskgraph as tg
 class Node(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
-        self.seen = framework.protect("seen", [])
+        self.seen = framework.protect("seen", [], copy=False)
         self.state = framework.protect("state", {"seen": self.seen, "u": np.zeros(5000), "task": self})
         self.rng = framework.protect("rng", np.random.default_rng(self.id))
         self.bonus = framework.protect("bonus", (number for number in range(6 * self.id // 2)))

@@ -60,6 +60,10 @@ def test_an_array_of_objects_is_protected_as_an_object(array):
     assert framework().protect("state", array) is array
 
 
+def test_an_empty_list_becomes_an_array_as_a_longer_one_does():
+    assert framework().protect("rows", []).shape == (0,)
+
+
 class WithUnit(np.ndarray):
     sidecar_id = "m"
 

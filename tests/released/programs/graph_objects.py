@@ -16,7 +16,7 @@ TASKS = 3
 class Node(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
-        self.seen = framework.protect("seen", [])
+        self.seen = framework.protect("seen", [], copy=False)
         self.state = framework.protect("state", {"seen": self.seen, "table": np.zeros(2000, np.int64)})
         self.rng = framework.protect("rng", np.random.default_rng(self.id))
 
