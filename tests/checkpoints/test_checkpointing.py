@@ -106,7 +106,9 @@ def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job
     whole = job.run(program=TABLE, resume="never")
     killed_in(job, 27, program=TABLE)
     store = CheckpointStore(str(job.url), job.name)
-    newest = max(store.names(), key=lambda name: name.boundary if store.manifest(name) else -1)
+    newest = max(
+        store.names(), key=lambda name: name.boundary if (found := store.manifest(name)) and not found.final else -1
+    )
     manifest = store.manifest(newest)
     assert manifest.base is not None
     assert sum(manifest.sizes) < 2 * 8e6 / 2

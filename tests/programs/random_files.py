@@ -133,7 +133,7 @@ def live(seed, life, store):
             if files._leader is not None:
                 files._leader.trimmer.join()
             die(0.04 * bool(states))
-            states.append((number, mark, contents))
+            states[:] = [*states[-6:], (number, mark, contents)]  # a journal does not reach back to older ones
             save()
         step(seed, number, held, die)
     held.close()
