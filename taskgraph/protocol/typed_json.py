@@ -3,8 +3,7 @@
 A reader skips fields that it does not know, and a field that is missing has its default. So a new field needs a
 default, and no new format.
 
-msgspec does the same, but it refuses the surrogates with which Python spells a file name that is no UTF-8, and each
-keeper would have to import it.
+msgspec does the same, but each rank, keeper and supervisor would have to import it at each launch.
 """
 
 from __future__ import annotations
