@@ -498,3 +498,18 @@ def test_a_fresh_start_keeps_what_it_overwrites_of_the_finished_run(tmp_path):
     kept = {str(path.relative_to(previous)): path.read_text() for path in previous.rglob("*") if path.is_file()}
     assert kept == {"log": "0 old\n1 old\n2 old\n", "frames/0": "old\n", "last": "old"}
     assert f"is kept in {HOME}/previous/" in done.stderr
+
+
+@pytest.mark.soak
+def test_a_frame_that_a_rewind_has_taken_away_is_not_put_back_although_nothing_was_edited(tmp_path):
+    body = """
+        once(step) and append(f"frame{step}", step)
+        time.sleep(0.1)
+        assert step != 13 or not once("bug")"""
+    script = write(tmp_path, f"{APPEND}    for step in tg.steps(16):{body}")
+    options = {"ranks": None, "checkpoint": "saved", "checkpoint_every": 4, "keep_checkpoints": 10}
+    assert run(script, **options).status == 1
+    rewind = [sys.executable, "-m", "taskgraph", "checkpoint", "rewind", "saved", "4"]
+    subprocess.run(rewind, cwd=tmp_path, check=True, capture_output=True, timeout=LIMIT_S)
+    assert run(script, **options).status == 0
+    assert {path.name for path in tmp_path.glob("frame*")} == {f"frame{step}" for step in (0, 1, 2, 3, 14, 15)}
