@@ -120,11 +120,12 @@ class Config:
     """Backup replicas of each task, at least 0."""
     placement: Placement = "buddy"
     """``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait."""
-    protect_every: int = 1
-    """Number of epochs between two snapshots of the protected state, at least 1."""
+    protect_every: int | Literal["auto"] | None = None
+    """Number of epochs between two snapshots of the protected state, at least 1; ``"auto"``: they take 1 % of the time,
+    and a small state is saved in each epoch; None: like ``"auto"``, but 1 if a task overrides ``committed``."""
     max_lost_s: float | None = None
-    """The most work that a failure may cost a loop program, in seconds, 0.1 to 1e9; None: snapshots take 1 % of the
-    time, however rare that makes them."""
+    """The most work that a failure may cost, in seconds, 0.1 to 1e9; None: snapshots take 1 % of the time, however
+    rare that makes them."""
     checkpoint: str | None = None
     """Where to write checkpoints: a path, or any URL that fsspec supports, the same place for all ranks; None: no
     checkpoints."""
@@ -240,7 +241,8 @@ class Config:
         if self.epochs is not None:
             self._bound("epochs", 1, 2**62)
         self._bound("backups", 0, 1024)
-        self._bound("protect_every", 1, 2**31 - 1)
+        if self.protect_every not in (None, "auto"):
+            self._bound("protect_every", 1, 2**31 - 1)
         self._bound("seed", 0, 2**128 - 1)
         if self.ranks_per_host is not None:
             self._bound("ranks_per_host", 1, 2**31 - 1)
@@ -299,7 +301,7 @@ class Config:
                 )
         if self.checkpoint_every != "auto":
             self._bound("checkpoint_every", 1, 2**31 - 1)
-            if self.checkpoint_every % self.protect_every:
+            if self.checkpoint_every % (self.snapshot_grid or 1):
                 raise UsageError(
                     f"checkpoint_every={self.checkpoint_every} is no multiple of protect_every={self.protect_every}: "
                     "a checkpoint consists of snapshots of the protected state"
@@ -328,6 +330,11 @@ class Config:
             path = getattr(self, option)
             if path is not None and not os.access(path, os.R_OK):
                 raise UsageError(f"{option}={path!r} cannot be read")
+
+    @property
+    def snapshot_grid(self) -> int | None:
+        """The number of epochs between two snapshots; None if they are paced."""
+        return None if self.protect_every == "auto" else self.protect_every
 
     @property
     def uses_steps(self) -> bool:
@@ -438,7 +445,7 @@ def _plain(option: str, value: object) -> object:
     if option == "checkpoint_every" and (seconds := read_duration(value)) is not None:
         return timedelta(seconds=min(seconds, 1e10))  # beyond its bounds, but within those of the type
     word = value.strip().lower()
-    words = ("auto",) if option == "checkpoint_every" else get_args(_CHOICES.get(option))
+    words = ("auto",) if option in ("checkpoint_every", "protect_every") else get_args(_CHOICES.get(option))
     return word if word in words else value
 
 
@@ -473,4 +480,6 @@ def _wanted(option: str) -> str:
         return "yes or no: write 1, yes, true or on, or 0, no, false or off"
     if option == "checkpoint_every":
         return "an integer, 'auto', or a time such as 10m"
+    if option == "protect_every":
+        return "an integer or 'auto'; max_lost_s takes a time"
     return "a number of seconds, or a time such as 90s, 10m or 2h" if option.endswith("_s") else "an integer"

@@ -15,6 +15,8 @@ from tests.released.interface import interface
 
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json"))
 ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "outputs"), ("fa7803d", "variables")]
+OTHER_DEFAULTS = {"option protect_every = 1": "option protect_every = None"}
+"""Defaults that have changed without changing the result of any program."""
 GRAPHS = [release for release, program in SAMPLES if program == "graph"]
 
 
@@ -74,4 +76,4 @@ def test_other_programs_and_the_commands_read_it(tmp_path, release):
 
 @pytest.mark.parametrize("path", sorted(samples.HERE.glob("*/interface.txt")), ids=lambda path: path.parent.name)
 def test_every_name_argument_option_and_flag_of_a_release_is_there(path):
-    assert not set(path.read_text().splitlines()) - set(interface())
+    assert not {OTHER_DEFAULTS.get(line, line) for line in path.read_text().splitlines()} - set(interface())

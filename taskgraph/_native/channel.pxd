@@ -10,7 +10,7 @@ cdef class Port:
 
 cdef class Pump:
     """Receives messages from other ranks, and sends messages that are not values. The transport implements it."""
-    cdef int64_t copying_ns     # time spent on the copies of snapshots that other ranks have sent
+    cdef readonly int64_t copying_ns    # time spent on the copies of snapshots that other ranks have sent
     cpdef int pump(self) except -1
     cpdef int poll(self) except -1
     cpdef int drain(self) except -1

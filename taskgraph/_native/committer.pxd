@@ -26,18 +26,21 @@ cdef class Committer:
     cdef object queue
     cdef int note_bits
     cdef FastCommit fast        # None: the fast path is off
-    cdef list writers
+    cdef list writers           # None: the member takes the snapshots
     cdef dict by_task           # task -> SlotWriter
     cdef object copy
     cdef dict backup_writers    # task -> SlotWriter
     cdef int64_t generation
     cdef int64_t copied         # the newest boundary whose snapshots were sent to all backups; -1: unknown
+    cdef readonly int64_t saving_ns
 
     cpdef void end(self) noexcept
-    cdef Done try_to_commit(self, bint idle, uint64_t balance) except? _NOT_DONE
+    cdef Done try_to_commit(self, bint idle, uint64_t balance, int vote) except? _NOT_DONE
+    cdef bint save(self, int64_t boundary) except -1
     cdef bint handle_control(self, int source, uint64_t topic, bytes data) except -1
     cdef int send_copies(self, int64_t boundary) except -1
     cdef int admit(self) except -1
     cdef bint store_copy(self, int source, list frames) except -1
+    cdef bytes store(self, list frames)
     cdef int send_step(self, Step step) except -1
     cdef int record(self) except -1

@@ -13,14 +13,18 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport int64_t, uint64_t
 
 from taskgraph._native.channel cimport Pump
+from taskgraph._native.clock cimport now_ns
 from taskgraph._native.commit_record cimport CommitRecord
 from taskgraph._native.deltahead cimport Fields, intact
 from taskgraph._native.pinned cimport PinnedBuffers
 from taskgraph._native.slots cimport SlotTable
 from taskgraph._native.slotwriter cimport SlotWriter
-from taskgraph._native.fast_commit cimport ACK, COMMIT, CONTRIBUTION, HANDLED, NOT_HANDLED, UP, Copy, FastCommit, Step
+from taskgraph._native.fast_commit cimport (
+    ACK, COMMIT, CONTRIBUTION, HANDLED, LATER, NOT_HANDLED, UP, Copy, FastCommit, Step,
+)
 
 from taskgraph import trace
+from taskgraph._native.bundles import bundled
 from taskgraph.errors import EpochAborted
 
 COMMITTED, LEFT, NOT_DONE = _COMMITTED, _LEFT, _NOT_DONE
@@ -40,13 +44,18 @@ cdef class Committer:
         Messages for the member. They may arrive while `commit` waits.
     note_bits : int
         The note of a snapshot has the first epoch for which ``committed`` was not called, shifted by so many bits.
+
+    Attributes
+    ----------
+    saving_ns : int
+        How long it has taken to write snapshots and to send their copies.
     """
 
     def __init__(self, Pump transport, SlotTable table, CommitRecord line, queue, int note_bits):
         self.transport, self.table, self.commit_record, self.queue = transport, table, line, queue
         self.note_bits = note_bits
 
-    def begin(self, FastCommit fast not None, int64_t generation, list writers not None, copy,
+    def begin(self, FastCommit fast not None, int64_t generation, list writers, copy,
               dict backup_writers not None):
         """Start the fast path with this state.
 
@@ -54,8 +63,9 @@ cdef class Committer:
         ----------
         generation : int
             The current generation.
-        writers : list of SlotWriter
+        writers : list of SlotWriter, or None
             One for each task that this rank runs, ascending, after `SlotWriter.repeat`. Empty without snapshots.
+            None: only epochs without a snapshot are committed here.
         copy : callable or None
             Called with a boundary to send its snapshots to the backups in full. None: there are no backups.
         backup_writers : dict
@@ -63,16 +73,16 @@ cdef class Committer:
         """
         self.fast, self.generation, self.writers, self.copy = fast, generation, writers, copy
         self.backup_writers, self.copied = backup_writers, -1
-        self.by_task = {writer.task: writer for writer in writers}
+        self.by_task = {writer.task: writer for writer in writers or ()}
 
-    def commit(self, bint idle, uint64_t balance):
+    def commit(self, bint idle, uint64_t balance, int vote=LATER):
         """Finish an epoch, and wait until all ranks have finished it.
 
         Parameters
         ----------
         idle : bool
             True if no task of this rank composed anything.
-        balance : int
+        balance, vote : int
             See `taskgraph.protocol.commit.Contribution`.
 
         Returns
@@ -87,7 +97,7 @@ cdef class Committer:
         EpochAborted
             The generation is over.
         """
-        cdef Done done = self.try_to_commit(idle, balance)
+        cdef Done done = self.try_to_commit(idle, balance, vote)
         if done != _COMMITTED:
             self.end()              # otherwise later messages would not reach the member
         return int(done)
@@ -96,28 +106,37 @@ cdef class Committer:
         """Turn the fast path off until `begin`."""
         self.fast, self.writers, self.by_task, self.copy, self.backup_writers = None, None, None, None, None
 
-    cdef Done try_to_commit(self, bint idle, uint64_t balance) except? _NOT_DONE:
+    cdef Done try_to_commit(self, bint idle, uint64_t balance, int vote) except? _NOT_DONE:
         cdef FastCommit fast = self.fast
-        cdef SlotWriter writer
         cdef int64_t epoch
         if fast is None or not fast.may_finish(idle, balance):
             return _NOT_DONE
         epoch = fast.committed
-        if fast.is_due():
-            for writer in self.writers:
-                if not writer.write(epoch + 1, self.generation, fast.safe << self.note_bits):
-                    return _NOT_DONE
-            if trace.hook is not None:
-                trace.hook("snapshot.complete", None)
-            if self.copy is not None:
-                self.send_copies(epoch + 1)
-        self.send_step(fast.finish(idle, balance))
+        if fast.is_due() and not self.save(epoch + 1):
+            return _NOT_DONE
+        self.send_step(fast.finish(idle, balance, vote))
         while fast.committed == epoch:
             if self.queue or fast.is_over:          # before receiving more, to keep the order of messages
                 return _LEFT
             self.transport.pump()
         self.record()
         return _COMMITTED
+
+    cdef bint save(self, int64_t boundary) except -1:
+        """Write the snapshots of a boundary, and send their copies. Return False if the member has to."""
+        cdef SlotWriter writer
+        cdef int64_t start = now_ns()
+        if self.writers is None:
+            return False
+        for writer in self.writers:
+            if not writer.write(boundary, self.generation, self.fast.safe << self.note_bits):
+                return False
+        if trace.hook is not None:
+            trace.hook("snapshot.complete", None)
+        if self.copy is not None:
+            self.send_copies(boundary)
+        self.saving_ns += now_ns() - start
+        return True
 
     cdef int send_copies(self, int64_t boundary) except -1:
         """Send the new snapshots, as changes of the previous ones if these were sent to all backups."""
@@ -126,6 +145,7 @@ cdef class Committer:
         cdef CommitPoint point
         cdef int i
         cdef bytes lead
+        cdef dict copies = {}
         for writer in self.writers:
             if self.copied < 0 or writer.base == NULL or writer.base.boundary != self.copied:
                 self.copy(boundary)
@@ -137,12 +157,15 @@ cdef class Committer:
         lead = PyBytes_FromStringAndSize(<char*>&point, sizeof(point))
         for i in range(fast.copies):
             writer = self.by_task[fast.backups[i].task]
-            self.admit()
             if trace.hook is not None:
                 trace.hook("replicate.begin", None)
-            self.transport.send_copy(fast.backups[i].rank, writer.change(lead))
-            if trace.hook is not None:
-                trace.hook("replicate.sent", None)
+            copies.setdefault(fast.backups[i].rank, []).append(writer.change(lead))
+        for rank, of_rank in copies.items():
+            for frames in bundled(of_rank):
+                self.admit()
+                self.transport.send_copy(rank, frames)
+                if trace.hook is not None:
+                    trace.hook("replicate.sent", None)
         self.copied = boundary
         return 0
 
@@ -153,34 +176,53 @@ cdef class Committer:
         return 0
 
     cdef bint store_copy(self, int source, list frames) except -1:
-        """Store a received copy and acknowledge it. Return False if the member has to handle it."""
+        """Store a received copy and acknowledge it. Return False if the worker has to handle the message."""
+        cdef bytes ack = self.store(frames)
+        if ack is not None:
+            self.admit()
+            self.transport.send_control(source, ACK, 0, ack)
+        return ack is not None
+
+    def receive_copies(self, int source, list copies not None):
+        """Store the copies of a bundle, up to one that the member has to handle. Return how many are stored."""
+        cdef list acks = []
+        for frames in copies:
+            ack = self.store(frames)
+            if ack is None:
+                break
+            acks.append(ack)
+        if acks:
+            self.admit()
+            self.transport.send_control(source, ACK, 0, b"".join(acks))
+        return len(acks)
+
+    cdef bytes store(self, list frames):
+        """Store a received copy. Return its acknowledgement, or None if it was not stored."""
         cdef FastCommit fast = self.fast
         cdef SlotWriter writer
         cdef PinnedBuffers message
         cdef const Fields* head
         cdef Copy copy
         if fast is None or fast.is_over or not self.backup_writers or self.queue:
-            return False
+            return None
         message = PinnedBuffers(frames)
-        if message.count == 0 or message.buffers.nbytes < sizeof(CommitPoint):
-            return False
+        if message.count == 0 or message.buffers.nbytes < sizeof(CommitPoint):      # such as the mark of a bundle
+            return None
         head = intact(message.buffers.origin + sizeof(CommitPoint), message.buffers.nbytes - sizeof(CommitPoint))
         if head == NULL or (<const CommitPoint*>message.buffers.origin).safe > fast.safe:
-            return False
+            return None
         writer = self.backup_writers.get(head.task)
         if writer is None or not writer.follows(head, self.generation):
-            return False
+            return None
         self.admit()
         if trace.hook is not None:
             trace.hook("replicate.arrived", None)
         if not writer.store(head, message, self.generation):
-            return False
+            return None
         if trace.hook is not None:
             trace.hook("replicate.stored", None)
-        self.admit()
         copy.task, copy.boundary = head.task, head.boundary
-        self.transport.send_control(source, ACK, 0, PyBytes_FromStringAndSize(<char*>&copy, sizeof(copy)))
-        return True
+        return PyBytes_FromStringAndSize(<char*>&copy, sizeof(copy))
 
     def receive(self, int source, uint64_t topic, bytes data not None):
         """Do the same as `handle_control`, for a transport written in Python."""

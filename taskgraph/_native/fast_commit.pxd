@@ -7,6 +7,11 @@ cdef enum:          # values of `taskgraph.protocol.messages.Topic`
     COMMIT = 2
     ACK = 8
 
+cdef enum:          # values of `taskgraph.protocol.snapshot_plan`
+    LATER = 1
+    AHEAD = 2
+    REMEMBERED = 4
+
 cdef enum Step:
     NOT_HANDLED = -1       # the fast path does not handle this event: the member has to
     HANDLED = 0
@@ -20,6 +25,7 @@ cdef struct Child:      # the last contribution of a child in the commit tree
     uint64_t balance
     int64_t safe
     int64_t committed_called
+    int vote
 
 cdef struct Backup:     # a rank that receives copies of the snapshots of a task
     int64_t task
@@ -42,18 +48,24 @@ cdef class FastCommit:
     cdef readonly int64_t committed, safe, committed_called
     cdef readonly bint has_finished, idle
     cdef readonly uint64_t balance
+    cdef readonly int vote
     cdef readonly bytes message
+    cdef int64_t boundaries[REMEMBERED]     # those that commits have chosen, the newest first
+    cdef int remembered
+    cdef readonly int64_t choices
 
     cdef bint may_finish(self, bint idle, uint64_t balance) noexcept
+    cdef bint is_planned(self) noexcept
     cdef bint is_due(self) noexcept
     cdef bint may_complete(self, bint idle, uint64_t balance, int64_t saved) noexcept
     cdef bint leaves_room(self, int64_t safe) noexcept
+    cdef int highest_vote(self, int vote) noexcept
     cdef int64_t own_safe(self, int64_t saved) noexcept
     cdef void reduce(self, bint* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept
-    cdef Step finish(self, bint idle, uint64_t balance) except *
+    cdef Step finish(self, bint idle, uint64_t balance, int vote) except *
     cdef Step handle(self, int source, uint64_t topic, bytes data) except *
-    cdef Step handle_ack(self, int source, const char* message) except *
+    cdef Step handle_acks(self, int source, const char* message, Py_ssize_t count) except *
     cdef Step handle_commit(self, const char* message, bytes data) except *
     cdef Step handle_contribution(self, int source, const char* message) except *
     cdef Step complete(self) except *
-    cdef Step commit(self, bytes message, int64_t safe, int64_t called) except *
+    cdef Step commit(self, bytes message, int64_t safe, int64_t called, int vote) except *

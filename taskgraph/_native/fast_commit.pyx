@@ -16,6 +16,7 @@ cdef packed struct Contribution:        # the layout is that of `taskgraph.proto
     uint64_t balance
     int64_t safe
     int64_t committed_called
+    uint8_t vote
 
 cdef packed struct Commit:
     int64_t epoch
@@ -23,6 +24,7 @@ cdef packed struct Commit:
     uint8_t status
     int64_t safe
     int64_t committed_called
+    uint8_t vote
 
 cdef int64_t UNBOUNDED = 1 << 62
 
@@ -41,8 +43,8 @@ cdef class FastCommit:
         True if this rank runs tasks.
     epochs : int or None
         Number of epochs of the job.
-    every : int
-        Number of epochs between two snapshots.
+    every : int or None
+        Number of epochs between two snapshots; None: the commits choose.
     slots : int
         The most snapshots of a task that a host keeps.
     committed : int
@@ -54,6 +56,8 @@ cdef class FastCommit:
     backups : tuple of (int, int, int)
         The ranks that receive copies, ascending by task: task, rank, and the newest boundary that the rank has
         acknowledged.
+    chosen : tuple of int
+        See `taskgraph.protocol.snapshot_plan.SnapshotPlan`.
 
     Attributes
     ----------
@@ -61,8 +65,10 @@ cdef class FastCommit:
         As above. This rank has called ``committed`` for all epochs below `safe`.
     has_finished, idle : bool
         `has_finished` is True if this rank has finished the epoch, `idle` if none of its tasks composed anything in it.
-    balance : int
+    balance, vote : int
         See `taskgraph.protocol.commit.Contribution`, for the last epoch that this rank finished.
+    choices : int
+        How many boundaries the commits of this object have chosen.
     reported_watermarks : tuple of int
         The progress (safe, committed_called) that this rank last reported for its subtree; -1 before.
     message : bytes
@@ -71,9 +77,9 @@ cdef class FastCommit:
         True after `stop`: the member owns the state now.
     """
 
-    def __cinit__(self, parent, tuple children not None, bint has_tasks, epochs, int64_t every, int slots,
+    def __cinit__(self, parent, tuple children not None, bint has_tasks, epochs, every, int slots,
                   int64_t committed, int64_t safe, int64_t committed_called, int64_t saved,
-                  tuple backups not None):
+                  tuple backups not None, tuple chosen not None=()):
         cdef int i
         self.parent = -1 if parent is None else parent
         self.count = self.missing = <int>len(children)
@@ -90,7 +96,10 @@ cdef class FastCommit:
             self.children[i].rank = children[i]
         self.has_tasks = has_tasks
         self.epochs = -1 if epochs is None else epochs
-        self.every = every
+        self.every = every or 0
+        self.remembered = min(<int>len(chosen), <int>REMEMBERED)
+        for i in range(self.remembered):
+            self.boundaries[i] = chosen[len(chosen) - 1 - i]
         self.slots = slots
         self.committed = committed
         self.safe, self.saved = safe, saved
@@ -106,13 +115,23 @@ cdef class FastCommit:
     def reported_watermarks(self):
         return self.reported_safe, self.reported_called
 
+    @property
+    def chosen(self):
+        """The newest boundaries that commits have chosen, ascending."""
+        return tuple([int(self.boundaries[i]) for i in reversed(range(self.remembered))])
+
+    @property
+    def saves_next(self):
+        """True if the boundary at the end of the current epoch has a snapshot."""
+        return self.is_planned()
+
     def stop(self):
         """Handle no more events: the member has taken over the state."""
         self.is_over = True
 
-    def finished(self, bint idle, uint64_t balance):
+    def finished(self, bint idle, uint64_t balance, int vote=LATER):
         """Handle the end of the epoch on this rank. If a snapshot was due, it must be complete. Return a `Step`."""
-        return int(self.finish(idle, balance))
+        return int(self.finish(idle, balance, vote))
 
     def received(self, int source, uint64_t topic, bytes data not None):
         """Handle a control message. Return a `Step`."""
@@ -120,10 +139,10 @@ cdef class FastCommit:
 
     @property
     def contributions(self):
-        """The contributions of children to the current epoch: (idle, balance, safe, committed_called) by rank."""
+        """The contributions of children to the current epoch: (idle, balance, safe, committed_called, vote) by rank."""
         cdef int i
         return {self.children[i].rank: (self.children[i].idle, self.children[i].balance, self.children[i].safe,
-                                        self.children[i].committed_called)
+                                        self.children[i].committed_called, self.children[i].vote)
                 for i in range(self.count) if self.children[i].here}
 
     @property
@@ -153,9 +172,15 @@ cdef class FastCommit:
         return self.missing > 0 or self.may_complete(idle, balance,
                                                      self.committed + 1 if self.is_due() else self.saved)
 
+    cdef bint is_planned(self) noexcept:
+        """Return True if the boundary at the end of the epoch has a snapshot."""
+        if self.every:
+            return (self.committed + 1) % self.every == 0
+        return self.remembered and self.boundaries[0] == self.committed + 1
+
     cdef bint is_due(self) noexcept:
-        """Return True if a snapshot is due at the end of the epoch."""
-        return self.has_tasks and (self.committed + 1) % self.every == 0
+        """Return True if this rank takes a snapshot at the end of the epoch."""
+        return self.has_tasks and self.is_planned()
 
     cdef bint may_complete(self, bint idle, uint64_t balance, int64_t saved) noexcept:
         """Return True if this rank, whose newest snapshot is `saved`, can complete the epoch for its subtree."""
@@ -167,7 +192,17 @@ cdef class FastCommit:
 
     cdef bint leaves_room(self, int64_t safe) noexcept:
         """Return True if every rank has a free slot after the commit of this epoch with this safe boundary."""
-        return self.committed + 1 - max(safe, self.safe) < (self.slots - 1) * self.every
+        safe = max(safe, self.safe)
+        if self.every:
+            return self.committed + 1 - safe < (self.slots - 1) * self.every
+        return self.remembered < self.slots - 1 or self.boundaries[self.slots - 2] <= safe
+
+    cdef int highest_vote(self, int vote) noexcept:
+        """Combine the vote of this rank with those of its children."""
+        cdef int i
+        for i in range(self.count):
+            vote = max(vote, self.children[i].vote)
+        return vote
 
     cdef int64_t own_safe(self, int64_t saved) noexcept:
         """Return the newest boundary whose snapshots this host and all backups have. This host has that of `saved`."""
@@ -186,13 +221,13 @@ cdef class FastCommit:
             safe[0] = min(safe[0], self.children[i].safe)
             called[0] = min(called[0], self.children[i].committed_called)
 
-    cdef Step finish(self, bint idle, uint64_t balance) except *:
+    cdef Step finish(self, bint idle, uint64_t balance, int vote) except *:
         cdef int i
         if not self.may_finish(idle, balance):
             return NOT_HANDLED
         if self.is_due():
             self.saved = self.committed + 1
-        self.idle, self.balance, self.has_finished = idle, balance, True
+        self.idle, self.balance, self.vote, self.has_finished = idle, balance, vote, True
         for i in range(self.copies):
             self.backups[i].acked_then = self.backups[i].acked
         return HANDLED if self.missing else self.complete()
@@ -204,23 +239,25 @@ cdef class FastCommit:
             return self.handle_commit(<const char*>data, data)
         if topic == CONTRIBUTION and len(data) == sizeof(Contribution):
             return self.handle_contribution(source, <const char*>data)
-        if topic == ACK and len(data) == sizeof(Copy):
-            return self.handle_ack(source, <const char*>data)
+        if topic == ACK and len(data) % sizeof(Copy) == 0:
+            return self.handle_acks(source, <const char*>data, len(data) // sizeof(Copy))
         return NOT_HANDLED
 
-    cdef Step handle_ack(self, int source, const char* message) except *:
-        cdef const Copy* ack = <const Copy*>message
-        at = self.copy_of.get((ack.task, source))
-        if at is None:
-            return NOT_HANDLED
-        self.backups[<int>at].acked = max(self.backups[<int>at].acked, ack.boundary)
+    cdef Step handle_acks(self, int source, const char* message, Py_ssize_t count) except *:
+        cdef const Copy* acks = <const Copy*>message
+        cdef Py_ssize_t i
+        for i in range(count):
+            at = self.copy_of.get((acks[i].task, source))
+            if at is None:
+                return NOT_HANDLED
+            self.backups[<int>at].acked = max(self.backups[<int>at].acked, acks[i].boundary)
         return HANDLED
 
     cdef Step handle_commit(self, const char* message, bytes data) except *:
         cdef const Commit* given = <const Commit*>message
         if given.last or given.epoch != self.committed or not self.leaves_room(given.safe):
             return NOT_HANDLED
-        return self.commit(data, given.safe, given.committed_called)
+        return self.commit(data, given.safe, given.committed_called, given.vote)
 
     cdef Step handle_contribution(self, int source, const char* message) except *:
         cdef const Contribution* given = <const Contribution*>message
@@ -235,7 +272,7 @@ cdef class FastCommit:
             return NOT_HANDLED
         before = self.children[i]
         self.children[i].here, self.children[i].idle = True, given.idle
-        self.children[i].balance = given.balance
+        self.children[i].balance, self.children[i].vote = given.balance, given.vote
         self.children[i].safe, self.children[i].committed_called = given.safe, given.committed_called
         self.missing -= 1
         if self.missing or not self.has_finished:
@@ -253,20 +290,27 @@ cdef class FastCommit:
         cdef bint idle = self.idle
         cdef uint64_t balance = self.balance
         cdef int64_t safe, called
+        cdef int vote = self.highest_vote(self.vote)
         self.reduce(&idle, &balance, self.saved, &safe, &called)
         if self.parent >= 0:
             up.epoch, up.idle, up.last, up.status, up.balance = self.committed, idle, 0, 0, balance
-            up.safe, up.committed_called = safe, called
+            up.safe, up.committed_called, up.vote = safe, called, vote
             self.reported_safe, self.reported_called = safe, called
             self.message = PyBytes_FromStringAndSize(<char*>&up, sizeof(up))
             return UP
         down.epoch, down.last, down.status = self.committed, 0, 0
-        down.safe, down.committed_called = safe, called
-        return self.commit(PyBytes_FromStringAndSize(<char*>&down, sizeof(down)), safe, called)
+        down.safe, down.committed_called, down.vote = safe, called, vote
+        return self.commit(PyBytes_FromStringAndSize(<char*>&down, sizeof(down)), safe, called, vote)
 
-    cdef Step commit(self, bytes message, int64_t safe, int64_t called) except *:
+    cdef Step commit(self, bytes message, int64_t safe, int64_t called, int vote) except *:
         """Go on to the next epoch."""
         cdef int i
+        if not self.every and vote != LATER:
+            for i in range(REMEMBERED - 1, 0, -1):
+                self.boundaries[i] = self.boundaries[i - 1]
+            self.boundaries[0] = self.committed + AHEAD
+            self.remembered = min(self.remembered + 1, <int>REMEMBERED)
+            self.choices += 1
         for i in range(self.count):
             self.children[i].here = False
         self.missing = self.count

@@ -3,11 +3,17 @@
 The other ranks need no message. An epoch is committed only when the root has finished it as well. So the other ranks
 run at most the epoch that the root does not begin, and that epoch is not committed. While the gate is shut, the root
 answers messages, so that snapshots reach their backups. A failure or the end of the job ends the wait.
+
+Where snapshots are paced, the gate also tells the root to vote for those that a stop or a checkpoint needs.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 from taskgraph.ids import Epoch
+from taskgraph.protocol.snapshot_plan import SnapshotPlan
 
 
 class Gate:
@@ -16,10 +22,15 @@ class Gate:
     Parameters
     ----------
     every
-        Epochs between two snapshots. The gate stops only at boundaries with a snapshot, which a checkpoint needs.
+        Epochs between two snapshots; None: they are paced. The gate stops only at boundaries with a snapshot, which a
+        checkpoint needs.
+    checkpoint_every
+        Epochs between two checkpoints; None: a time decides, or there are none.
 
     Attributes
     ----------
+    plan
+        Returns the boundaries with a snapshot. Where they are paced, the worker knows them.
     is_awaited
         Whether a checkpoint waits for the next boundaries. A loop program then does not put them off.
     is_paused
@@ -30,8 +41,12 @@ class Gate:
         The boundary at which the main thread waits; None if it does not wait.
     """
 
-    def __init__(self, every: int) -> None:
-        self._every = every
+    def __init__(self, every: int | None, checkpoint_every: int | None = None) -> None:
+        self._is_paced = every is None
+        self._checkpoint_every = checkpoint_every
+        self.plan: Callable[[], SnapshotPlan] = partial(SnapshotPlan, every)
+        self._reserved: Epoch = -1
+        self._voted_on: Epoch = -1
         self.is_shut = self.is_awaited = self.is_paused = False
         self.begun: Epoch = -1
         self.waiting: Epoch | None = None
@@ -40,7 +55,24 @@ class Gate:
     @property
     def last(self) -> Epoch | None:
         """The boundary with a snapshot before the current epoch; None if no epoch has begun in this generation."""
-        return None if self.begun < 0 else self.begun // self._every * self._every
+        return None if self.begun < 0 else self.plan().newest(self.begun)
+
+    def reserve(self, boundary: Epoch) -> Epoch:
+        """Make sure of a snapshot for a checkpoint, at this boundary or as soon after it as possible. Return where."""
+        if not self._is_paced:
+            return boundary
+        while True:  # the main thread writes `_voted_on` first and reads `_reserved` then, so one of us sees the other
+            self._reserved = boundary
+            if boundary > self._voted_on:
+                return boundary
+            boundary = self._voted_on + 1
+
+    def wants(self, boundary: Epoch) -> bool:
+        """Return True if a stop or a checkpoint needs a snapshot of the boundary on which the main thread votes."""
+        self._voted_on = boundary
+        if self._checkpoint_every is not None and boundary % self._checkpoint_every == 0:
+            return True
+        return boundary == self._reserved or self.is_shut or self.is_paused
 
     def shut(self) -> None:
         """Stop the main thread before the next epoch that starts with a snapshot."""
@@ -56,11 +88,11 @@ class Gate:
 
     def entered(self) -> None:
         """Reset the state, as the rank has adopted a new generation."""
-        self.begun, self.waiting = -1, None
+        self.begun, self.waiting, self._voted_on = -1, None, -1
 
     def may_begin(self, epoch: Epoch) -> bool:
         """Return True if the main thread may begin an epoch, and note that it does. If False, it must ask again."""
-        if (self.is_paused or (self.is_shut and epoch != self._passes)) and epoch % self._every == 0:
+        if (self.is_paused or (self.is_shut and epoch != self._passes)) and self.plan().is_due(epoch):
             self.waiting = epoch
             return False
         self.begun, self.waiting = epoch, None

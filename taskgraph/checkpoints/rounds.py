@@ -232,9 +232,11 @@ class CheckpointRounds:
         if self._stop is not None:
             return self._request_last(self._stop, commit_point, now)
         every = self._config.checkpoint_every
-        grid = self._config.protect_every if every == "auto" or self._is_hurried else every
         ahead = math.ceil(self._ahead_s * self._rate[2])
-        boundary = next_boundary(self._progress(), ahead, grid)
+        if every == "auto" or self._is_hurried:
+            boundary = self.gate.reserve(next_boundary(self._progress(), ahead, self._config.snapshot_grid or 1))
+        else:
+            boundary = next_boundary(self._progress(), ahead, every)
         if self._config.epochs is not None and boundary >= self._config.epochs:
             self.schedule.due = math.inf
             return _AGAIN_S

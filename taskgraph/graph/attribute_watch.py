@@ -1,8 +1,8 @@
 """Report each access to some attributes of an object, for a while.
 
 A descriptor in the class stands in for each watched name, and leaves the values where they are, in the object's
-`__dict__`. So the object keeps its type, other attributes cost nothing, and nothing remains afterwards. A trace
-function would slow down all code, and displace a debugger.
+`__dict__` or slots. So the object keeps its type, other attributes cost nothing, and nothing remains afterwards. A
+trace function would slow down all code, and displace a debugger.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
-from types import FrameType
+from contextlib import suppress
+from types import FrameType, MemberDescriptorType
 from typing import Any
 
 OnAccess = Callable[[str, "FrameType | None"], None]
@@ -30,10 +31,13 @@ class _Spy:
     def __init__(self, cls: type, name: str) -> None:
         self._cls, self._name = cls, name
         self.default = vars(cls).get(name, _MISSING)
+        self._slot = slot if isinstance(slot := _of_class(cls, name), MemberDescriptorType) else None
 
     def __get__(self, owner: object, cls: type) -> Any:
         if owner is not None:
             self._report(owner, sys._getframe(1))
+            if self._slot is not None:
+                return self._slot.__get__(owner)
             if self._name in vars(owner):
                 return vars(owner)[self._name]
         value = _of_class(cls, self._name)
@@ -43,11 +47,16 @@ class _Spy:
 
     def __set__(self, owner: object, value: object) -> None:
         self._report(owner, None)
-        vars(owner)[self._name] = value
+        if self._slot is not None:
+            self._slot.__set__(owner, value)
+        else:
+            vars(owner)[self._name] = value
 
     def __delete__(self, owner: object) -> None:
         self._report(owner, None)
-        if vars(owner).pop(self._name, _MISSING) is _MISSING:
+        if self._slot is not None:
+            self._slot.__delete__(owner)
+        elif vars(owner).pop(self._name, _MISSING) is _MISSING:
             raise self._missing(owner)
 
     def _report(self, owner: object, frame: FrameType | None) -> None:
@@ -71,13 +80,29 @@ def _of_class(cls: type, name: str) -> Any:
     return _MISSING
 
 
+def attributes_of_task(task: object) -> dict[str, Any]:
+    """Return the attributes of an object, those in slots too. A watch does not notice it."""
+    attributes = dict(vars(task))
+    for cls in type(task).__mro__:
+        for name in vars(cls) if vars(cls).get("__slots__") else ():
+            if isinstance(slot := _of_class(cls, name), MemberDescriptorType):
+                with suppress(AttributeError):  # it is empty
+                    attributes[name] = slot.__get__(task)
+    return attributes
+
+
+def _can_watch(cls: type, name: str) -> bool:
+    value = _of_class(cls, name)
+    return isinstance(value, MemberDescriptorType) or not hasattr(type(value), "__get__")
+
+
 class AttributeWatch:
-    """Calls `on_access` for some attributes of an object, until `close`. Slots and properties are not watched."""
+    """Calls `on_access` for some attributes of an object, until `close`. Properties are not watched."""
 
     def __init__(self, owner: object, names: Iterable[str], on_access: OnAccess) -> None:
         self._owner, self._cls = owner, type(owner)
         with _lock:
-            self._names = [name for name in names if not hasattr(type(_of_class(self._cls, name)), "__get__")]
+            self._names = [name for name in names if _can_watch(self._cls, name)]
             for name in self._names:
                 if not _users[self._cls, name]:
                     setattr(self._cls, name, _Spy(self._cls, name))

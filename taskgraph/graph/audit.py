@@ -1,6 +1,6 @@
 """Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and print the findings.
 
-Each rank looks at its own tasks, and needs no message for it.
+Each rank looks at its own tasks, and waits for no other.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.graph.carried import CarriedValues
+from taskgraph.graph.init_comparison import InitComparison
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.shared_generators import SharedGenerators
-from taskgraph.graph.task_digests import TaskDigests
+from taskgraph.graph.shared_values import SharedValues
+from taskgraph.graph.task_digests import TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.snapshots.replicas import JobDefinition, Replica
@@ -64,6 +66,9 @@ class GraphAudit:
         self._definition = definition
         self._variables = variables
         self._generators: SharedGenerators | None = None
+        self._shared = SharedValues(())
+        board, has_backups = definition.board, definition.config.backups > 0
+        self._inits = None if board is None else InitComparison(board, has_backups=has_backups)
         self._builds = 0
         self._unrepeatable: dict[type, tuple[dict[str, set[str]], str]] = {}
         self._tasks: dict[TaskId, tuple[Replica, CarriedValues]] = {}
@@ -82,6 +87,8 @@ class GraphAudit:
                 generators = self._shared_generators()
         replica = make()
         with self._harmless():
+            if self._inits is not None:
+                self._inits.built(replica)
             if isinstance(replica.objects, ProtectedObjects) and self._builds <= FIRST_TASKS:
                 for gap in replica.objects.gaps():
                     self._note(gap.subject, gap)
@@ -101,6 +108,7 @@ class GraphAudit:
         known, self._tasks = self._tasks, {}
         with self._harmless():
             self._generators = self._shared_generators()
+            self._shared = SharedValues(primaries)
             counts = Counter[type]()
             for replica in primaries:
                 cls = type(replica.task)
@@ -109,10 +117,18 @@ class GraphAudit:
                     self._tasks[replica.id] = known[replica.id]
                 elif counts[cls] <= FIRST_TASKS or counts[cls].bit_count() == 1:
                     unrepeatable, source = self._unrepeatable.get(cls, ({}, ""))
-                    carried = CarriedValues(replica, _digests_of(replica), unrepeatable, source)
+                    carried = CarriedValues(replica, digests_of(replica), unrepeatable, source)
                     self._tasks[replica.id] = replica, carried
         self._report()
         return boundary
+
+    def before_look(self) -> None:
+        """Take note of what the tasks share, before an epoch that is watched."""
+        if self._is_watching:
+            began = time.perf_counter()
+            with self._harmless():
+                self._shared.before_epoch()
+            self._cost_s += time.perf_counter() - began
 
     def look(self, epoch: Epoch) -> Epoch:
         """Look at the tasks after an epoch. Return the epoch of the next look.
@@ -132,6 +148,9 @@ class GraphAudit:
         watches_next = epochs <= FIRST_EPOCHS or not self._is_watching
         with self._harmless():
             self._look_at_generators()
+            self._look_at_other_ranks()
+            for gap in self._shared.findings():
+                self._note(gap.subject, gap)
             for replica, carried in self._tasks.values():
                 for name, gap in carried.findings():
                     self._note((type(replica.task), name), gap)
@@ -174,8 +193,16 @@ class GraphAudit:
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]
         objects = framework.take_objects().values()
-        first, second = _digests_of(replica).of_all(), TaskDigests(task, arrays, objects).of_all()
+        first, second = digests_of(replica).of_all(), TaskDigests(task, arrays, objects).of_all()
         return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
+
+    def _look_at_other_ranks(self) -> None:
+        for cls, paths in () if self._inits is None else self._inits.differences():
+            known, source = self._unrepeatable.get(cls, ({}, ""))
+            self._unrepeatable[cls] = paths | known, source
+            for replica, carried in self._tasks.values():
+                if type(replica.task) is cls:
+                    carried.add_unrepeatable(paths)
 
     def _look_at_generators(self) -> None:
         if self._generators is None:
@@ -217,8 +244,3 @@ class GraphAudit:
                 log.warning("cannot tell whether the tasks protect all of their state: %r", error)
             self._is_broken = True
             self.close()
-
-
-def _digests_of(replica: Replica) -> TaskDigests:
-    objects = replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
-    return TaskDigests(replica.task, replica.arrays, objects)

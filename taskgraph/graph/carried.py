@@ -15,7 +15,7 @@ from types import FrameType, MethodType
 
 import numpy as np
 
-from taskgraph.graph.attribute_watch import AttributeWatch
+from taskgraph.graph.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.graph.task_digests import Digests, TaskDigests
 from taskgraph.snapshots.replicas import Replica
 from taskgraph.snapshots.unprotected import read_after_epochs
@@ -34,7 +34,7 @@ class CarriedValues:
     unrepeatable
         The paths within each attribute that `init` sets to other values each time.
     source
-        The generators of random numbers that `init` draws these from.
+        The generators of random numbers that `init` draws these from; empty if it has drawn from none.
 
     Attributes
     ----------
@@ -62,6 +62,10 @@ class CarriedValues:
         self._watch: AttributeWatch | None = None
         self.watching_s = 0.0
 
+    def add_unrepeatable(self, unrepeatable: Mapping[str, set[str]]) -> None:
+        """Note more paths that `init` sets to other values each time."""
+        self._unrepeatable = {**unrepeatable, **self._unrepeatable}
+
     def watch(self) -> None:
         """Between two epochs: find what a failure would change now, and watch whether the next epoch reads it."""
         self._at_boundary = self.digests.of_all()
@@ -84,7 +88,7 @@ class CarriedValues:
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
             self._ignored.update(saved)
             # Another attribute may have changed only in what it shares with these, as an optimizer does with a model.
-            self.digests.add_protected(vars(self._task)[name] for name in saved)
+            self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
             read = {name for name in read if self._lost_paths(name)}
         for name in sorted(read):
             gap = self._gap(name)
@@ -131,20 +135,33 @@ class CarriedValues:
 
     def _is_saved(self, name: str) -> bool:
         """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
-        attributes = vars(self._task)
+        attributes = attributes_of_task(self._task)
         if name not in attributes:
             return False
         value, before = attributes[name], [bytes(saved.save()) for saved in self._saved]
-        attributes[name] = _Unusable()
+        self._put(name, _Unusable())
         try:
             with suppress(Exception):  # user code fails on the stand-in with an error of any type
                 return [bytes(saved.save()) for saved in self._saved] != before
             return True
         finally:
-            attributes[name] = value
+            self._put(name, value)
+
+    def _put(self, name: str, value: object) -> None:
+        """Set an attribute without any code of the task."""
+        if name in vars(self._task):
+            vars(self._task)[name] = value
+        else:
+            object.__setattr__(self._task, name, value)
 
     def _gap(self, name: str) -> Gap:
-        subject, value = f"self.{name} of task {self._id}", vars(self._task).get(name)
+        subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
+        if not self._changed_paths(name) and not self._source:
+            remedy = (
+                "After a failure the task would have other values. Let init depend on framework.task_id, and not on "
+                "the clock, the process or the order of a set; or protect the value"
+            )
+            return Gap(subject, "different in two processes that have run init", remedy)
         if not self._changed_paths(name):
             why = f"different each time that init runs, because init draws from {self._source}"
             remedy = (

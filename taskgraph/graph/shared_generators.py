@@ -13,7 +13,7 @@ import numpy as np
 from taskgraph.state import random_state
 from taskgraph.state.kinds import kind_of
 
-_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
 
 class SharedGenerators:
@@ -32,7 +32,7 @@ class SharedGenerators:
         self.of_program: dict[str, Any] = {
             name: value
             for name, value in variables.items()
-            if type(value) in _GENERATORS and not random_state.is_of_process(value)
+            if type(value) in GENERATORS and not random_state.is_of_process(value)
         }
         self._before = self._positions()
 

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
+from taskgraph.graph.attribute_watch import attributes_of_task
+from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.snapshots.replicas import Replica
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Entry, Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import is_data, kind_of, size_of_data
 from taskgraph.state.walk import Rules, walk
+from taskgraph.tasks.task import Task
 
 Digests = dict[str, int]
 """A checksum for each path within an attribute. The path of the attribute itself is empty."""
@@ -41,6 +47,9 @@ class TaskDigests:
         self._task = task
         self._memory = [byte_bounds(array) for array in arrays]
         self._protected: dict[int, tuple[int, object]] = {}  # keeps the objects alive, so that no id is used twice
+        self._starts: list[int] = []
+        self._ends: list[int] = []
+        """For each start, the highest end of the memory that starts there or below."""
         self.add_protected(objects)
 
     def add_protected(self, objects: Iterable[object]) -> None:
@@ -50,6 +59,9 @@ class TaskDigests:
             self._protected.setdefault(id(value), (len(self._protected), value))
             if (array := _numbers_of(value)) is not None:
                 self._memory.append(byte_bounds(array))
+        self._memory.sort()
+        self._starts = [start for start, _ in self._memory]
+        self._ends = list(accumulate((end for _, end in self._memory), max))
 
     def is_protected(self, value: object) -> bool:
         """Return whether an object is protected, or shows memory that is."""
@@ -59,7 +71,8 @@ class TaskDigests:
         if array is None:
             return False
         low, high = byte_bounds(array)
-        return any(start <= low and high <= end for start, end in self._memory)
+        below = bisect_right(self._starts, low)
+        return below > 0 and high <= self._ends[below - 1]
 
     def of_attribute(self, name: str) -> Digests:
         """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
@@ -76,13 +89,14 @@ class TaskDigests:
 
     def of_all(self) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
-        return {name: self.of_attribute(name) for name in list(vars(self._task))}
+        return {name: self.of_attribute(name) for name in attributes_of_task(self._task)}
 
     def _entries(self, name: str, *, digests: bool = True) -> dict[str, Entry]:
-        if name not in vars(self._task):
+        attributes = attributes_of_task(self._task)
+        if name not in attributes:
             return {}
         shortcuts = Shortcuts(self._summary, lasting_attributes, MAX_VALUES)
-        return entries_of([Slot("", vars(self._task)[name])], {}, digests=digests, shortcuts=shortcuts)
+        return entries_of([Slot("", attributes[name])], {}, digests=digests, shortcuts=shortcuts)
 
     def _summary(self, value: Any) -> int | None:
         """Return a checksum of a value that is not to be read as a whole, or None."""
@@ -90,7 +104,7 @@ class TaskDigests:
             return self._protected[id(value)][0]  # so that a name which switches between two of them has changed
         if id(value) in SCRATCH_OBJECTS:
             return 0
-        if value is self._task or isinstance(value, Future | np.memmap):  # reading these could take any time
+        if isinstance(value, Task | Future | np.memmap):  # a task is looked at itself; the others could take any time
             return 0
         if self.is_protected(value):
             return 0
@@ -100,6 +114,16 @@ class TaskDigests:
             array = _numbers_of(value)
             return 0 if array is None else checksum(array.flat[:: array.size // _SAMPLE | 1])
         return None
+
+
+def protected_objects(replica: Replica) -> Iterable[object]:
+    """Return the protected objects of a task that are no arrays."""
+    return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
+
+
+def digests_of(replica: Replica) -> TaskDigests:
+    """Return what computes the checksums of a task."""
+    return TaskDigests(replica.task, replica.arrays, protected_objects(replica))
 
 
 def _numbers_of(value: object) -> NDArray[Any] | None:

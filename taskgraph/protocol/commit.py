@@ -2,7 +2,8 @@
 
 Each rank reports a finished epoch up a tree of ranks (`Contribution`). The root answers down the tree: the epoch is
 committed (`Commit`). Both carry two watermarks: the newest safe boundary, and how far ``committed`` has been called. If
-a rank may be waiting for a watermark, it is also sent between two commits (`Watermarks`).
+a rank may be waiting for a watermark, it is also sent between two commits (`Watermarks`). Both also carry the vote on
+the next snapshot (`taskgraph.protocol.snapshot_plan`).
 
 The commit also checks the graph. An epoch that all ranks have finished has no cycle, and no in channel without its out
 channel: such an epoch blocks. An out channel without its in channel is found by `Contribution.balance`. Then the epoch
@@ -24,13 +25,14 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.inventory import NO_END, CommitPoint
 from taskgraph.protocol.messages import ExplainMismatch, RankAction, RecordCommit, Send, Topic
 from taskgraph.protocol.replication import OwnSnapshots
+from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.protocol.tree import tree_place
 
 UNBOUNDED: Epoch = 2**62
 """The watermark of a rank that runs no task, so that it does not limit the minimum."""
 
-_CONTRIBUTION = struct.Struct("<q??BQqq")
-_VERDICT = struct.Struct("<q?Bqq")
+_CONTRIBUTION = struct.Struct("<q??BQqqB")
+_VERDICT = struct.Struct("<q?BqqB")
 _WATERMARKS = struct.Struct("<qq")
 
 
@@ -54,6 +56,8 @@ class Contribution(NamedTuple):
         The newest boundary that is safe for its tasks.
     committed_called
         ``committed`` has returned for all epochs below, on all of its tasks.
+    vote
+        The highest `Vote` on a snapshot at the end of the next epoch.
     """
 
     epoch: Epoch
@@ -63,6 +67,7 @@ class Contribution(NamedTuple):
     balance: int = 0
     safe: Epoch = UNBOUNDED
     committed_called: Epoch = UNBOUNDED
+    vote: int = Vote.LATER
 
     def encode(self) -> bytes:
         """Encode the message to the parent."""
@@ -75,9 +80,9 @@ class Contribution(NamedTuple):
 
     def merged(self, others: Collection[Contribution]) -> Contribution:
         """Return the contribution of this rank and `others` together."""
-        _, idle, last, status, balance, safe, committed_called = zip(self, *others, strict=True)
+        _, idle, last, status, balance, safe, called, vote = zip(self, *others, strict=True)
         return Contribution(
-            self.epoch, all(idle), any(last), max(status), sum(balance) % 2**64, min(safe), min(committed_called)
+            self.epoch, all(idle), any(last), max(status), sum(balance) % 2**64, min(safe), min(called), max(vote)
         )
 
 
@@ -94,6 +99,8 @@ class Commit(NamedTuple):
         The status of the job if `last`, else 0.
     safe, committed_called
         The lowest watermarks of all ranks.
+    vote
+        The highest `Vote` of all ranks.
     """
 
     epoch: Epoch
@@ -101,6 +108,7 @@ class Commit(NamedTuple):
     status: int
     safe: Epoch = -1
     committed_called: Epoch = -1
+    vote: int = Vote.LATER
 
     def encode(self) -> bytes:
         """Encode the message to the children."""
@@ -199,7 +207,7 @@ def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
             f"no task composed anything in epoch {merged.epoch}: compose a processor, or call ctx.shutdown()",
             epoch=merged.epoch,
         )
-    return Commit(merged.epoch, last, merged.status if last else 0, merged.safe, merged.committed_called)
+    return Commit(merged.epoch, last, merged.status if last else 0, merged.safe, merged.committed_called, merged.vote)
 
 
 class CommitTree:
@@ -314,14 +322,18 @@ class CommitProgress:
         The boundary at which the job ends, and its status. -1 and `NO_END` until that is decided.
     acted
         Whether this rank has acted on a commit of this generation.
+    plan
+        The boundaries with a snapshot.
     """
 
-    def __init__(self, decision: Decision, rank: Rank, snapshots: OwnSnapshots, epochs: int | None, every: int) -> None:
+    def __init__(
+        self, decision: Decision, rank: Rank, snapshots: OwnSnapshots, epochs: int | None, plan: SnapshotPlan
+    ) -> None:
         self.tree = CommitTree(decision, rank)
         self._snapshots = snapshots
         self._generation = decision.generation
         self._epochs = epochs
-        self._every = every
+        self.plan = plan.resumed(decision.safe, decision.boundary)
         self.committed = decision.boundary
         self.safe, self.committed_called = decision.safe, decision.committed_called
         self.exit_status = replication.ends_with(decision, epochs, NO_END)
@@ -358,7 +370,7 @@ class CommitProgress:
     @property
     def _may_lack_slot(self) -> bool:
         """Whether a rank may lack a free slot at the next boundary, which is as far as any rank can be."""
-        return self.committed - self.safe >= (replication.SLOTS - 1) * self._every
+        return self.plan.may_lack_slot(self.safe, self.committed)
 
     def catch_up(self, committed: Epoch, safe: Epoch, committed_called: Epoch) -> None:
         """Take over the state of the fast path, which has acted on all commits up to this one."""
@@ -395,6 +407,7 @@ class CommitProgress:
         if not self.tree.is_leaf:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
         self.committed = commit.epoch + 1
+        self.plan = self.plan.after(commit.epoch, commit.vote)
         self._awaits_first = False
         if commit.last:
             self.end_boundary, self.exit_status = self.committed, commit.status

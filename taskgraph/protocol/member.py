@@ -45,6 +45,7 @@ from taskgraph.protocol.messages import (
     Topic,
 )
 from taskgraph.protocol.replication import OwnSnapshots, Sending, arrived
+from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan, Vote
 
 
 class RankPhase(Enum):
@@ -132,7 +133,7 @@ class Member:
     epochs
         The number of epochs of the job; None: it ends when a task asks for it.
     every
-        Epochs between two snapshots.
+        Epochs between two snapshots; None: the ranks vote (`taskgraph.protocol.snapshot_plan`).
 
     Attributes
     ----------
@@ -142,11 +143,11 @@ class Member:
         The newest boundary that this rank has reached.
     """
 
-    def __init__(self, rank: Rank, host: Host, *, epochs: int | None, every: int) -> None:
+    def __init__(self, rank: Rank, host: Host, *, epochs: int | None, every: int | None) -> None:
         self._rank = rank
         self._host = host
         self._epochs = epochs
-        self._every = every
+        self._first_plan = SnapshotPlan(every)
         self._exited: set[TaskId] = set()
         self.phase = RankPhase.AWAY
         self.generation = -1
@@ -162,6 +163,16 @@ class Member:
     def is_behind(self) -> bool:
         """Whether a backup has not acknowledged the newest snapshot yet."""
         return self._snapshots.is_behind
+
+    @property
+    def plan(self) -> SnapshotPlan:
+        """The boundaries with a snapshot. Any thread may read it."""
+        return self._first_plan if self.decision is None else self._progress.plan
+
+    @property
+    def saves_next(self) -> bool:
+        """Whether the boundary at the end of the running epoch has a snapshot."""
+        return self._progress.plan.is_due(self.boundary + 1)
 
     # ---- from one generation to the next ----
 
@@ -180,16 +191,16 @@ class Member:
         held
             The complete snapshots on this host.
         """
-        self.decision, self.generation = decision, decision.generation
         self.boundary = decision.boundary
         self.phase = RankPhase.RESTORING
         history = {generation: at for generation, at in history.items() if generation <= decision.generation}
         self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
         self._tasks = self._snapshots.tasks
-        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self._every)
+        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan)
+        self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
         self._callbacks = CommitCallbacks()
-        self._idle, self._asked, self._balance = False, NO_END, 0
+        self._idle, self._asked, self._balance, self._vote = False, NO_END, 0, int(Vote.LATER)
         self._contributed = True
         self._finishing = False
         restore = self._snapshots.restore
@@ -218,7 +229,7 @@ class Member:
 
     # ---- from one epoch to the next ----
 
-    def finished(self, idle: bool, asked: int, balance: int = 0) -> RankActions:
+    def finished(self, idle: bool, asked: int, balance: int = 0, vote: int = Vote.LATER) -> RankActions:
         """Continue after `RunEpoch`.
 
         Parameters
@@ -227,13 +238,13 @@ class Member:
             Whether none of the tasks of this rank composed anything.
         asked
             The highest status that one of its tasks has asked the job to end with, or `NO_END`.
-        balance
+        balance, vote
             See `Contribution`.
         """
         self.boundary += 1
-        self._idle, self._asked, self._balance = idle, asked, balance
+        self._idle, self._asked, self._balance, self._vote = idle, asked, balance, vote
         self._contributed = False
-        self._snapshots.reached(self.boundary, self._every)
+        self._snapshots.reached(self.boundary, self._progress.plan)
         return self._advance([])
 
     def snapshot_taken(self) -> RankActions:
@@ -281,7 +292,7 @@ class Member:
         self._contributed = True
         last = self._asked != NO_END
         status = max(self._asked, 0)
-        own = Contribution(self.boundary - 1, self._idle, last, status, self._balance, *self._watermarks())
+        own = Contribution(self.boundary - 1, self._idle, last, status, self._balance, *self._watermarks(), self._vote)
         self._progress.contribute(own, actions)
 
     def _send_watermarks(self, actions: list[RankAction]) -> None:
@@ -386,7 +397,8 @@ class Member:
         self._progress.reached(Watermarks.decode(data), actions)
 
     def _on_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
-        self._acked(source, *Copy.decode(data))
+        for copy in Copy.decode_all(data):
+            self._acked(source, *copy)
         self._send_watermarks(actions)
 
     def _acked(self, backup: Rank, task: TaskId, boundary: Epoch) -> None:
@@ -488,6 +500,22 @@ class CommitState(Protocol):
         """See `Contribution`, for the last epoch that this rank finished."""
 
     @property
+    def vote(self) -> int:
+        """See `Contribution`, for the last epoch that this rank finished."""
+
+    @property
+    def chosen(self) -> tuple[Epoch, ...]:
+        """See `SnapshotPlan`."""
+
+    @property
+    def choices(self) -> int:
+        """How many boundaries the commits of the fast path have chosen."""
+
+    @property
+    def saves_next(self) -> bool:
+        """Whether the boundary at the end of the current epoch has a snapshot."""
+
+    @property
     def message(self) -> bytes:
         """The message to send."""
 
@@ -496,8 +524,8 @@ class CommitState(Protocol):
         """The watermarks (safe, committed_called) of the subtree that this rank sent last."""
 
     @property
-    def contributions(self) -> Mapping[Rank, tuple[bool, int, Epoch, Epoch]]:
-        """The contributions of children to the current epoch: by rank, (idle, balance, safe, committed_called)."""
+    def contributions(self) -> Mapping[Rank, tuple[bool, int, Epoch, Epoch, int]]:
+        """The contributions of children to the current epoch: (idle, balance, safe, committed_called, vote) by rank."""
 
     @property
     def child_watermarks(self) -> Mapping[Rank, tuple[Epoch, Epoch]]:
@@ -514,7 +542,7 @@ class CommitState(Protocol):
     def stop(self) -> None:
         """Leave all further events to `Member`."""
 
-    def finished(self, idle: bool, balance: int) -> int:
+    def finished(self, idle: bool, balance: int, vote: int) -> int:
         """Handle the end of the epoch on this rank. Its snapshot, if one is due, is complete."""
 
     def received(self, source: Rank, topic: int, data: bytes) -> int:
@@ -527,18 +555,19 @@ MakeCommitState = Callable[
         tuple[Rank, ...],
         bool,
         Epoch | None,
-        int,
+        int | None,
         int,
         Epoch,
         Epoch,
         Epoch,
         Epoch,
         tuple[tuple[TaskId, Rank, Epoch], ...],
+        tuple[Epoch, ...],
     ],
     CommitState,
 ]
-"""Makes a `CommitState`. Parameters: parent, children, whether this rank runs tasks, epochs, every,
-`replication.SLOTS`, committed, safe, committed_called, boundary of the newest snapshot, `Replication.backups`."""
+"""Makes a `CommitState`. Parameters: parent, children, whether this rank runs tasks, epochs, every, `SLOTS`, committed,
+safe, committed_called, boundary of the newest snapshot, `Replication.backups`, `SnapshotPlan.chosen`."""
 
 
 class FastMember(Member):
@@ -557,11 +586,26 @@ class FastMember(Member):
         The state of the fast path; None: `Member` handles all events.
     """
 
-    def __init__(self, rank: Rank, host: Host, *, epochs: int | None, every: int, fast_commit: MakeCommitState) -> None:
+    def __init__(
+        self, rank: Rank, host: Host, *, epochs: int | None, every: int | None, fast_commit: MakeCommitState
+    ) -> None:
         super().__init__(rank, host, epochs=epochs, every=every)
         self._make_fast_commit = fast_commit
         self.fast_commit: CommitState | None = None
         self._sends_copies = False
+        self._choices = 0
+        """`SnapshotPlan.choices` when the fast path began."""
+
+    @property
+    def plan(self) -> SnapshotPlan:
+        """The boundaries with a snapshot. Any thread may read it."""
+        fast, plan = self.fast_commit, super().plan
+        return plan if fast is None or plan.every else SnapshotPlan(None, fast.chosen, self._choices + fast.choices)
+
+    @property
+    def saves_next(self) -> bool:
+        """Whether the boundary at the end of the running epoch has a snapshot."""
+        return super().saves_next if self.fast_commit is None else self.fast_commit.saves_next
 
     @property
     def is_behind(self) -> bool:
@@ -580,22 +624,22 @@ class FastMember(Member):
         self._stop_fast_path()
         return super().adopt(decision, history, held)
 
-    def finished(self, idle: bool, asked: int, balance: int = 0) -> RankActions:
+    def finished(self, idle: bool, asked: int, balance: int = 0, vote: int = Vote.LATER) -> RankActions:
         """Continue after `RunEpoch`.
 
         On the fast path, the actions that follow a snapshot come in the same tuple as `TakeSnapshot`.
         """
         fast = self.fast_commit
         if fast is None:
-            return super().finished(idle, asked, balance)
+            return super().finished(idle, asked, balance, vote)
         if asked != NO_END:
             self._catch_up(fast)
-            return super().finished(idle, asked, balance)
+            return super().finished(idle, asked, balance, vote)
         boundary, called, commit_point = fast.committed + 1, fast.safe, self._commit_point(fast)
-        actions = self._after(fast, fast.finished(idle, balance), called)
+        actions = self._after(fast, fast.finished(idle, balance, vote), called)
         if actions is None:
-            return super().finished(idle, asked, balance)
-        due = replication.due(boundary, self._every, self._tasks)
+            return super().finished(idle, asked, balance, vote)
+        due = replication.due(boundary, self.plan, self._tasks)
         if not due:
             return actions
         snapshots = tuple([SnapshotId(task, boundary, self.generation) for task in due])
@@ -678,7 +722,7 @@ class FastMember(Member):
     def _copies(self, boundary: Epoch, commit_point: CommitPoint) -> RankActions:
         if not self._sends_copies:
             return ()
-        sendings = self._snapshots.copies_of(boundary, self.generation, self._every)
+        sendings = self._snapshots.copies_of(boundary, self.generation, self.plan)
         return tuple([Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings])
 
     # ---- on and off the fast path ----
@@ -687,19 +731,20 @@ class FastMember(Member):
         advanced = super()._advance(actions)
         if self.phase is RankPhase.RUNNING and self._is_settled:
             place, progress, backups = self._tree.place, self._progress, self._snapshots.backups
-            self._sends_copies = bool(backups)
+            self._sends_copies, self._choices = bool(backups), progress.plan.choices
             self.fast_commit = self._make_fast_commit(
                 place.parent,
                 place.children,
                 bool(self._tasks),
                 self._epochs,
-                self._every,
-                replication.SLOTS,
+                progress.plan.every,
+                SLOTS,
                 self.boundary,
                 progress.safe,
                 progress.committed_called,
                 self._snapshots.saved if self._tasks else self.boundary,
                 backups,
+                progress.plan.chosen,
             )
         return advanced
 
@@ -709,7 +754,7 @@ class FastMember(Member):
         safe = self._progress.safe
         if self.boundary + 1 == self._epochs or not self._progress.is_settled:
             return False
-        return self._snapshots.are_settled(safe, self._every) and self._callbacks.lowest >= safe
+        return self._snapshots.are_settled(safe, self._progress.plan) and self._callbacks.lowest >= safe
 
     def _catch_up(self, fast: CommitState) -> None:
         """Stop the fast path, and bring the state of `Member` up to date.
@@ -722,16 +767,16 @@ class FastMember(Member):
         if fast.committed > self._progress.committed:
             self._progress.catch_up(fast.committed, fast.safe, fast.committed_called)
             self._tree.catch_up(Watermarks(*fast.reported_watermarks), fast.child_watermarks)
-            self._snapshots.catch_up(fast.committed, fast.safe, self.generation, self._every)
+            self._snapshots.catch_up(fast.committed, fast.safe, self.generation, self._progress.plan)
             self._callbacks.catch_up(fast.safe)
         acked = fast.acked
         for task, backup, when_finished, _ in acked:
             self._acked(backup, task, when_finished)
-        for child, (idle, balance, *watermarks) in fast.contributions.items():
-            contribution = Contribution(fast.committed, idle, False, 0, balance, *watermarks)
+        for child, (idle, *rest) in fast.contributions.items():
+            contribution = Contribution(fast.committed, idle, False, 0, *rest)
             self._progress.contributed(child, contribution, self._watermarks, [])
         if fast.has_finished:
-            super().finished(fast.idle, NO_END, fast.balance)
+            super().finished(fast.idle, NO_END, fast.balance, fast.vote)
             if self.phase is RankPhase.SAVING:
                 super().snapshot_taken()
             if len(fast.contributions) == len(self._tree.place.children):  # the fast path has sent a contribution
@@ -742,4 +787,5 @@ class FastMember(Member):
     def _stop_fast_path(self) -> None:
         if self.fast_commit is not None:
             self.fast_commit.stop()
+            self._progress.plan = self.plan
         self.fast_commit = None

@@ -45,7 +45,7 @@ class Topic(IntEnum):
     WATERMARKS_DOWN = 7
     """To the children: the watermarks of the job between two commits (`commit.Watermarks`)."""
     ACK = 8
-    """From a backup: its host has a complete copy of a snapshot (`Copy`)."""
+    """From a backup: its host has complete copies of snapshots (one `Copy` after the other)."""
     WANT_FULL_COPY = 9
     """From a backup: it received the changes since a snapshot that it does not have, and needs all of it (`Copy`)."""
     OVER = 10
@@ -73,6 +73,11 @@ class Copy(NamedTuple):
     def decode(cls, data: bytes) -> Copy:
         """Decode the message. Raises struct.error if it is malformed."""
         return cls(*_COPY.unpack(data))
+
+    @classmethod
+    def decode_all(cls, data: bytes) -> list[Copy]:
+        """Decode a message that names any number of snapshots. Raises struct.error if it is malformed."""
+        return [cls(*fields) for fields in _COPY.iter_unpack(data)]
 
 
 class Fate(Enum):

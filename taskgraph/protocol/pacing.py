@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from itertools import accumulate
 
 WORK_PER_COST = 100
 """The program runs so many times as long as a snapshot takes, before the next one."""
@@ -11,6 +13,15 @@ EARLY = 0.1
 RECENT = 3
 TELL_AFTER = 5
 """The first boundaries say little: they get their memory."""
+SMALL_BYTES, SMALL_TASKS = 64 << 10, 64
+"""A rank of a graph with no more state and tasks takes a snapshot in each epoch: that costs little."""
+CALLS_WAIT_S, CALLS_BYTES = 1.0, 64 << 20
+"""Calls of ``on_commit`` that have waited for so long, or hold so much, get a snapshot."""
+
+
+def is_small(tasks: int, sizes: Iterable[int]) -> bool:
+    """Return True if a rank with so many tasks, which protect so many bytes each, can save them in each epoch."""
+    return tasks <= SMALL_TASKS and all(total <= SMALL_BYTES for total in accumulate(sizes))
 
 
 class Pace:
@@ -68,10 +79,13 @@ class LossLimit:
         The option. None: there is no limit.
     has_backups
         Whether other hosts get copies. A boundary is then safe only at the next one, so two intervals may be lost.
+    unit
+        What the program does between two boundaries, for the message.
     """
 
-    def __init__(self, limit_s: float | None, *, has_backups: bool) -> None:
+    def __init__(self, limit_s: float | None, *, has_backups: bool, unit: str = "steps") -> None:
         self._limit_s = limit_s
+        self._unit = unit
         self._intervals = 1 + has_backups
         self._lates_s: list[float] = []
         self._count = 0
@@ -107,6 +121,64 @@ class LossLimit:
         if period_s > self.period_s:
             return (
                 f"max_lost_s={self._limit_s:g} cannot be kept: a failure may cost {period_s * self._intervals:.2g} s, "
-                f"since snapshots are taken only between steps; {cost}"
+                f"since snapshots are taken only between {self._unit}; {cost}"
             )
         return f"a failure costs at most {self._limit_s:g} s of work (max_lost_s); {cost}"
+
+
+class GraphPace:
+    """When the next snapshot of a graph pays for one rank, and when that rank needs it.
+
+    The cost of a snapshot is all the time that the rank spends on snapshots until the next one. So it includes the
+    copies that the rank stores for others, whenever these arrive. Times are those of one clock, in seconds.
+
+    Parameters
+    ----------
+    limit
+        Keeps ``max_lost_s``.
+    now, spent_s
+        When the pace begins, and how long all snapshots before have taken.
+    """
+
+    def __init__(self, limit: LossLimit, now: float, spent_s: float) -> None:
+        self._limit = limit
+        self._limit_s = limit.due_s
+        self._costs_s: list[float] = []
+        self._count = 0
+        self._saved_at, self._spent_s = now, spent_s
+        self._calls_since = math.inf
+
+    def saving(self, now: float, spent_s: float) -> str | None:
+        """Note that a snapshot begins, and how long all before it have taken. Return what the limit costs, once."""
+        news = None
+        cost_s = spent_s - self._spent_s
+        if self._count:
+            news = self._limit.note(self._limit_s, now - self._saved_at, cost_s)
+            self._limit_s = self._limit.due_s
+            earlier_s = self._costs_s[2 - RECENT :] if self._count > 2 else []  # the first one has only been a guess
+            self._costs_s = [*earlier_s, self._weighed(cost_s)]
+        self._count += 1
+        self._saved_at, self._spent_s, self._calls_since = now, spent_s, math.inf
+        return news
+
+    def called(self, at: float) -> None:
+        """Note that a call of ``on_commit`` waits for the next snapshot."""
+        self._calls_since = min(self._calls_since, at)
+
+    def pays_at(self, spent_s: float) -> float:
+        """Return from when on the next snapshot pays, given how long all have taken so far."""
+        newest_s = [self._weighed(spent_s - self._spent_s)] if spent_s > self._spent_s else []  # else it is to come
+        return self._saved_at + WORK_PER_COST * min([*self._costs_s, *newest_s], default=0.0)
+
+    def _weighed(self, cost_s: float) -> float:
+        return cost_s * EARLY if self._count == 1 else cost_s
+
+    @property
+    def knows_cost(self) -> bool:
+        """Whether a snapshot before the newest has been measured."""
+        return bool(self._costs_s)
+
+    @property
+    def needed_at(self) -> float:
+        """From when on the next snapshot is needed, for ``max_lost_s`` or for calls that wait."""
+        return min(self._saved_at + self._limit_s, self._calls_since + CALLS_WAIT_S)

@@ -21,19 +21,12 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History, current_of
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import AwaitNewerDecision, Copy, RankAction, Restore, Send, Store, Topic
-
-SLOTS = 3
-"""The most snapshots of a task that a host keeps, the safe one included."""
+from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan
 
 
-def due(boundary: Epoch, every: int, tasks: tuple[TaskId, ...]) -> tuple[TaskId, ...]:
+def due(boundary: Epoch, plan: SnapshotPlan, tasks: tuple[TaskId, ...]) -> tuple[TaskId, ...]:
     """Return the tasks that take a snapshot at `boundary`: all of `tasks` or none."""
-    return tasks if boundary % every == 0 else ()
-
-
-def kept(safe: Epoch, boundary: Epoch, every: int) -> set[Epoch]:
-    """Return the boundaries whose snapshots are kept: `safe`, and each multiple of `every` from there to `boundary`."""
-    return {safe, *range(-(-safe // every) * every, boundary + 1, every)}
+    return tasks if plan.is_due(boundary) else ()
 
 
 def has_room(kept: int) -> bool:
@@ -292,37 +285,37 @@ class OwnSnapshots:
         """See `Replication.backups`."""
         return self._replication.backups
 
-    def are_settled(self, safe: Epoch, every: int) -> bool:
+    def are_settled(self, safe: Epoch, plan: SnapshotPlan) -> bool:
         """Return True if exactly the snapshots since `safe` are kept, and every backup has that of `safe`."""
         if not self.tasks:
             return True
-        return self._kept.keys() == kept(safe, self._boundary, every) and self._replication.all_have(safe)
+        return self._kept.keys() == plan.kept(safe, self._boundary) and self._replication.all_have(safe)
 
-    def copies_of(self, boundary: Epoch, generation: Generation, every: int) -> list[Sending]:
+    def copies_of(self, boundary: Epoch, generation: Generation, plan: SnapshotPlan) -> list[Sending]:
         """Return the copies to send of the snapshots of `boundary`, which the fast path has taken."""
-        before = boundary - every
+        before = plan.newest(boundary - 1)
         if before > self._replication.newest:  # compiled code has sent its copies without asking for them here
             self._replication.saved([SnapshotId(task, before, generation) for task in self.tasks], before)
         snapshots = [SnapshotId(task, boundary, generation) for task in self.tasks]
         return self._replication.saved(snapshots, boundary)
 
-    def catch_up(self, boundary: Epoch, safe: Epoch, generation: Generation, every: int) -> None:
+    def catch_up(self, boundary: Epoch, safe: Epoch, generation: Generation, plan: SnapshotPlan) -> None:
         """Catch up with the fast path, which has reached `boundary` and keeps the snapshots since `safe`."""
         self._boundary = boundary
         if self.tasks:
-            for at in kept(safe, boundary, every) - self._kept.keys():
+            for at in plan.kept(safe, boundary) - self._kept.keys():
                 self._kept[at] = {task: SnapshotId(task, at, generation) for task in self.tasks}
             self.free_below(safe)
             # The fast path has sent these copies, so the returned ones are not sent again.
             self._replication.saved(self._kept[self.saved].values(), self.saved)
 
-    def reached(self, boundary: Epoch, every: int) -> None:
+    def reached(self, boundary: Epoch, plan: SnapshotPlan) -> None:
         """Note that the rank has reached a boundary, where a snapshot may be due."""
         self._boundary = boundary
-        self._pending = due(boundary, every, self.tasks)
+        self._pending = due(boundary, plan, self.tasks)
 
     def must_have(self, boundary: Epoch) -> None:
-        """Make a snapshot of `boundary` due unless it exists. The job ends there, so `every` does not matter."""
+        """Make a snapshot of `boundary` due unless it exists. The job ends there, whatever the plan is."""
         if any(self.find(task, boundary) is None for task in self.tasks):
             self._pending = self.tasks
 

@@ -167,6 +167,7 @@ class BackgroundThreads:
             position=self._position,
             reached=partial(shared.rank_status.reached, site.index),
             ledger=ledger,
+            plan=lambda: gate.plan(),  # the worker sets it later
         )
         self.watching = Watching(definition, sources, decision, observer)
 

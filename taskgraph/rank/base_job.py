@@ -115,10 +115,10 @@ class BaseJob:
             In a job with a single process, any exception of user code, unchanged.
         """
         program = self.program()
-        if program.config.max_lost_s is not None and not program.returns_result:
+        limit_s, grid = program.config.max_lost_s, program.config.snapshot_grid
+        if limit_s is not None and grid is not None and not program.returns_result:
             raise UsageError(
-                f"max_lost_s={program.config.max_lost_s} is for loops: a failure costs a graph program at most "
-                "protect_every epochs"
+                f"max_lost_s={limit_s} and protect_every={grid} both say when to take snapshots: give one of them"
             )
         if program.config.random_streams and program.returns_result:
             raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")

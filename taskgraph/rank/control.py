@@ -94,6 +94,7 @@ class RankControl:
         self._adopted = adopted
         self._launcher_gone = launcher_gone
         self._gate = gate
+        self.wants_snapshot = gate.wants
         self._must_write = must_write
         self._save = save
         self._loss_of_files = loss_of_files

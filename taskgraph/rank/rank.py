@@ -29,6 +29,7 @@ from taskgraph.engine.host_snapshots import HostSnapshots
 from taskgraph.engine.site import ROOT, Site, StartFailed, conclude, is_cut_off, lost_ranks, meet, together
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.etcd.access import EtcdAccess
+from taskgraph.etcd.board import EtcdBoard
 from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Host
 from taskgraph.protocol.attempts import failures_before
@@ -218,7 +219,8 @@ def _run(
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
-        definition = replace(definition, handed_over=handed_over)
+        board = EtcdBoard(coordinator, site.rank)
+        definition = replace(definition, handed_over=handed_over, board=board)
         ledger, crowding = open_ledger(communicator, site, decision)
         if definition.hooks.joined is not None:
             definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
@@ -226,16 +228,19 @@ def _run(
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
-        gate = Gate(config.protect_every)
+        has_grid = heartbeat is not None and config.checkpoint_every != "auto"
+        gate = Gate(config.snapshot_grid, int(config.checkpoint_every) if has_grid else None)
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
         if checkpointing is not None and definition.hooks.with_checkpoints is not None:
             definition.hooks.with_checkpoints(checkpointing)
-        with BackgroundThreads(
+        background = BackgroundThreads(
             definition, site, directory, shared, coordinator, decision, observer, gate, ledger, crowding, checkpointing
-        ) as background:
+        )
+        with background, closing(board):
             worker, control = _worker(
                 definition, observer, communicator, site, decision, background, shared, files, gate
             )
+            gate.plan = worker.plan
             background.watching.start(worker)
             return _work(worker, control, background, site, directory, communicator, definition)
 

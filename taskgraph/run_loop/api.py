@@ -220,12 +220,13 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     config = job.config
     if config.epochs is not None:
         raise UsageError(f"epochs={config.epochs}: a loop program has steps: give their number to comm.steps")
-    if config.protect_every != 1:
+    if config.protect_every not in (None, 1):
         raise UsageError(
             f"protect_every={config.protect_every}: a loop program itself decides when its state is copied"
         )
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
+    job.config = replace(config, protect_every=1)
     return job
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -44,6 +44,16 @@ class HandedOver(NamedTuple):
     committed_called: Epoch
 
 
+class Board(Protocol):
+    """Where ranks leave notes for each other. No method waits."""
+
+    def post(self, notes: Mapping[str, bytes], awaited: Collection[str]) -> None:
+        """Write notes by subject, and begin to look for those of other ranks on the subjects in `awaited`."""
+
+    def answer(self, subject: str) -> bytes | None:
+        """Return the note of another rank on a subject, or None if none has been seen."""
+
+
 @dataclass(frozen=True, slots=True)
 class JobDefinition:
     """The configuration made by the driver. It is the same on every rank.
@@ -62,6 +72,8 @@ class JobDefinition:
         Returns the object whose `init`, `set_epoch` and `exit` are called in place of those of a task.
     audit
         Makes the `Audit` of a rank. Only a graph has it.
+    board
+        For the audit; None in a job of one process.
     """
 
     config: Config
@@ -73,6 +85,7 @@ class JobDefinition:
     protect_objects: Callable[[Task, Framework, Mapping[str, object]], SavedObjects] | None = None
     wrap: Callable[[TaskId, Task], Task] = lambda task_id, task: task
     audit: Callable[[JobDefinition], Audit] | None = None
+    board: Board | None = None
 
 
 @dataclass(slots=True)
@@ -121,6 +134,11 @@ class Replica:
         return not self.saved and self.framework.parts is None
 
     @property
+    def nbytes(self) -> int:
+        """The size of the state, as it was last saved."""
+        return sum(array.nbytes for array in self.arrays) + sum(self.saved_bytes.values())
+
+    @property
     def objects(self) -> SavedObjects | None:
         """The protected objects that are no arrays, if there are any. They come last."""
         return self.saved[-1].objects if self.saved else None
@@ -164,17 +182,16 @@ class Replica:
 
 @contextmanager
 def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
-    """Make the protected arrays behind `views` read-only: a change would be lost after a failure.
-
-    They stay so if an error ends the job.
-    """
+    """Make the protected arrays behind `views` read-only: a change would be lost after a failure."""
     arrays = [view.base for view in views if isinstance(view.base, np.ndarray)]
     writeable = [array for array in arrays if array.flags.writeable]
     for array in writeable:
         array.flags.writeable = False
-    yield
-    for array in writeable:
-        array.flags.writeable = True
+    try:
+        yield
+    finally:
+        for array in writeable:
+            array.flags.writeable = True
 
 
 class Audit(Protocol):
@@ -193,6 +210,9 @@ class Audit(Protocol):
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
+
+    def before_look(self) -> None:
+        """Prepare `look`, before its epoch."""
 
     def look(self, epoch: Epoch) -> Epoch:
         """Look at the tasks after an epoch. Return the epoch of the next look."""
@@ -245,6 +265,8 @@ class Replicas:
         True until the last epoch has ended: then `shutdown` is no longer allowed.
     has_calls
         True if an `on_commit` call waits for a commit.
+    call_bytes
+        The size of all calls that have been registered.
     next_audit
         The epoch after which `audit` is due.
     """
@@ -261,6 +283,7 @@ class Replicas:
         self.asked = NO_END
         self.may_ask = True
         self.has_calls = False
+        self.call_bytes = 0
         self._with_calls: set[CommitCalls] = set()
         self._audit = None if definition.audit is None else definition.audit(definition)
         self.next_audit: Epoch = sys.maxsize
@@ -426,6 +449,11 @@ class Replicas:
                 self.bindings[at] = None
             at = first_changed(self.bindings, at + 1)
 
+    def before_audit(self) -> None:
+        """Prepare `audit`, before its epoch."""
+        assert self._audit is not None
+        self._audit.before_look()
+
     def audit(self, epoch: Epoch) -> None:
         """Look for unprotected state after an epoch. Raises UsageError if there is some, and the job is strict."""
         assert self._audit is not None
@@ -481,7 +509,7 @@ class Replicas:
         arguments: tuple[Any, ...],
         keywords: Mapping[str, Any],
     ) -> None:
-        calls.add(epoch, function, arguments, keywords)
+        self.call_bytes += calls.add(epoch, function, arguments, keywords)
         self._with_calls.add(calls)
         self.has_calls = True
 
@@ -496,6 +524,10 @@ class Replicas:
             self._with_calls.discard(calls)
             self.has_calls = bool(self._with_calls)
 
+    def awaiting_commit(self) -> list[TaskId]:
+        """Return the tasks for which `committed` has something to do."""
+        return [replica.id for replica in self.primaries if replica.overrides_committed or replica.calls]
+
     def committed(self, task: TaskId, start: Epoch, stop: Epoch, snapshots: RestoreSource) -> None:
         """Call ``committed`` of a task for the epochs from `start` up to, but not including, `stop`.
 
@@ -504,11 +536,10 @@ class Replicas:
         replica = self._all[task]
         if not replica.overrides_committed and not replica.calls:
             return
-        for epoch in range(start, stop):
-            while replica.calls.is_due(epoch):
+        for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):
+            if replica.calls.is_due(epoch):
                 with _read_only(replica.arrays):
-                    made = self._call(replica, replica.calls.make)
-                snapshots.note_calls(task, made)
+                    self._call(replica, partial(replica.calls.make_all, epoch, partial(snapshots.note_calls, task)))
             if replica.overrides_committed:
                 self._call(replica, partial(replica.task.committed, epoch))
         self._note_if_done(replica.calls)
@@ -524,7 +555,9 @@ class Replicas:
         """Call user code between two epochs or after the last one, when it may not call `on_commit`."""
         self._runner.caller = replica.id
         replica.calls.is_open = False
-        answer = call()
-        replica.calls.is_open = True
+        try:
+            answer = call()
+        finally:
+            replica.calls.is_open = True
         self._runner.caller = None
         return answer

@@ -18,7 +18,7 @@ from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph._native.slots import SlotTable
 from taskgraph.ids import Epoch, Generation, TaskId
-from taskgraph.protocol.replication import SLOTS
+from taskgraph.protocol.snapshot_plan import SLOTS
 from taskgraph.snapshots.slot_file import SlotFiles, SlotMemory, StoredSnapshot
 from taskgraph.system.files import write_atomically
 from taskgraph.system.processes import Process, alive

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from taskgraph.config import Config
-from taskgraph.protocol.replication import SLOTS
+from taskgraph.protocol.snapshot_plan import SLOTS
 from taskgraph.state.packed import Packed
 from taskgraph.tasks.framework import LARGE_STATE, SnapshotMemory
 

@@ -43,6 +43,10 @@ class Transport(Protocol):
     urgent: Collection[int]
     """Topics of control messages that are delivered in every generation."""
 
+    @property
+    def copying_ns(self) -> int:
+        """How long it has taken to receive the copies of snapshots, and to handle them."""
+
     def peer(self, rank: Rank) -> Port:
         """Return the port to another rank, and start to receive its messages. Idempotent."""
 

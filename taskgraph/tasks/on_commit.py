@@ -4,6 +4,9 @@ A call is pickled when it is registered. This copies its arguments, and the call
 task and run in another process. Things that belong to the program are pickled by name: the task itself, everything that
 can be imported, standard output and standard error. Python does not pickle lambdas and nested functions. For these the
 code and the captured variables are pickled; their globals are those of their module, which every rank has.
+
+Most calls give numbers and text to the same few functions. Such arguments cannot change, so they wait as they are, and
+the function is pickled once.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -33,6 +36,12 @@ CALLS = "(calls that wait for a commit)"
 
 _INDEX_BITS = 24
 """Each call has a number: the epoch, and in so many lower bits the index of the call within the epoch."""
+
+_Call: TypeAlias = tuple[int, bytes] | tuple[int, bytes, tuple[Any, ...]]
+"""The number of a call, and then the pickle of all of it, or the pickle of its function and its plain arguments."""
+
+_FUNCTIONS = frozenset({FunctionType, MethodType, BuiltinMethodType})
+_PLAIN = frozenset({type(None), bool, int, float, complex, str, bytes, np.float64, np.float32, np.int64, np.int32})
 
 _INSTEAD = (
     "give on_commit a function or a method of the task, with strings, numbers and arrays as arguments, and let it open "
@@ -53,7 +62,9 @@ class CommitCalls:
 
     def __init__(self, task: object) -> None:
         self._task = task
-        self._waiting: deque[tuple[int, bytes]] = deque()
+        self._waiting: deque[_Call] = deque()
+        self._pickles: dict[Callable[..., object], bytes] = {}
+        self._functions: dict[bytes, Callable[..., object]] = {}
         self.is_open = True
         self.methods: set[str] = set()
 
@@ -62,30 +73,55 @@ class CommitCalls:
 
     def add(
         self, epoch: Epoch, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
-    ) -> None:
-        """Register a call. Its arguments are copied now.
+    ) -> int:
+        """Register a call, and return its size in bytes. Its arguments are copied now.
 
         Raises
         ------
         UsageError
             See `Context.on_commit`.
         """
+        waiting, first = self._waiting, epoch << _INDEX_BITS
+        number = first if not waiting or waiting[-1][0] < first else waiting[-1][0] + 1
+        if number >> _INDEX_BITS != epoch:
+            raise UsageError(f"on_commit was called more than {1 << _INDEX_BITS} times")
+        is_plain = self.is_open and not keywords and _PLAIN.issuperset(map(type, arguments))
+        if is_plain and (name := self._pickled_by_name(function)) is not None:
+            waiting.append((number, name, arguments))
+            return sum(map(sys.getsizeof, arguments), len(name))
         self._check(function)
+        data = self._pickled(function, (function, arguments, keywords))
+        waiting.append((number, data))
+        return len(data)
+
+    def _pickled_by_name(self, function: Any) -> bytes | None:
+        """Return the pickle of a function if that has no more than its name, and else None."""
+        if type(function) not in _FUNCTIONS:  # other things that can be called may have no hash
+            return None
+        data = self._pickles.get(function)
+        if data is None and self._has_name(function):
+            data = self._pickles[function] = self._pickled(function, function)
+            self._functions[data] = function
+        return data
+
+    def _has_name(self, function: Any) -> bool:
+        if type(function) is MethodType:
+            name = getattr(function, "__name__", "")
+            return function.__self__ is self._task and getattr(self._task, name, None) == function
+        return _can_be_imported(function)
+
+    def _pickled(self, function: Callable[..., object], value: object) -> bytes:
         if type(function) is MethodType and function.__self__ is self._task:
             self.methods.add(function.__name__)
         stream = io.BytesIO()
         try:
-            _Pickler(stream, self._task).dump((function, arguments, keywords))
+            _Pickler(stream, self._task).dump(value)
         except Exception as error:
             raise UsageError(
                 f"on_commit({describe(function)}) cannot be kept until the commit: "
                 f"{type(error).__name__}: {error}; {_INSTEAD}"
             ) from error
-        first = epoch << _INDEX_BITS
-        number = max(first, self._waiting[-1][0] + 1) if self._waiting else first
-        if number >> _INDEX_BITS != epoch:
-            raise UsageError(f"on_commit was called more than {1 << _INDEX_BITS} times")
-        self._waiting.append((number, stream.getvalue()))
+        return stream.getvalue()
 
     def _check(self, function: Callable[..., object]) -> None:
         if not self.is_open:
@@ -109,6 +145,12 @@ class CommitCalls:
         """Return True if a call of this epoch or an earlier one is pending."""
         return bool(self._waiting) and self._waiting[0][0] >> _INDEX_BITS <= epoch
 
+    def make_all(self, epoch: Epoch, made: Callable[[int], None]) -> None:
+        """Run the pending calls of an epoch and of earlier ones. After each, give `made` what `make` has returned."""
+        waiting, end = self._waiting, (epoch + 1) << _INDEX_BITS
+        while waiting and waiting[0][0] < end:
+            made(self.make())
+
     def make(self) -> int:
         """Run the first pending call, and remove it.
 
@@ -117,8 +159,12 @@ class CommitCalls:
         int
             All calls with a lower number have been made.
         """
-        number, data = self._waiting[0]
-        function, arguments, keywords = _Unpickler(io.BytesIO(data), self._task).load()
+        call = self._waiting[0]
+        number, data = call[0], call[1]
+        if len(call) == 3:
+            function, arguments, keywords = self._functions.get(data) or self._unpickled(data), call[2], {}
+        else:
+            function, arguments, keywords = self._unpickled(data)
         try:
             function(*arguments, **keywords)
             print(end="", flush=True)  # flush, or the output is lost if this process dies after the call counts as made
@@ -129,6 +175,9 @@ class CommitCalls:
             raise
         self._waiting.popleft()
         return number + 1
+
+    def _unpickled(self, data: bytes) -> Any:
+        return _Unpickler(io.BytesIO(data), self._task).load()
 
     def save(self) -> bytes:
         """Return the pending calls as bytes for a snapshot. Without pending calls the result is empty."""

@@ -26,6 +26,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from taskgraph.record.commands import WATCHED_S, Verb
 from taskgraph.record.format import decode, dumps, encode
 from taskgraph.record.journal import Journal
@@ -56,6 +57,8 @@ class Sources:
     ----------
     reached
         Returns the epoch that this rank is in, and since when.
+    plan
+        Returns the boundaries with a snapshot.
     """
 
     config: Config
@@ -67,6 +70,7 @@ class Sources:
     position: Callable[[], JobPosition]
     reached: Callable[[], tuple[Epoch, float] | None]
     ledger: Ledger
+    plan: Callable[[], SnapshotPlan]
 
 
 class Recorder:
@@ -160,7 +164,7 @@ class Recorder:
     def _run(self) -> None:
         try:
             self._journal = Journal(self.record, self._earlier())
-            self._journal.note_snapshots(self._decision.boundary // self._sources.config.protect_every, time.time())
+            self._journal.note_snapshots(self._sources.plan().count(self._decision.boundary), time.time())
             with suppress(TaskgraphError):
                 self._live.write(str(self._sources.directory.path).encode(), HOST)
             self._keep()
@@ -245,7 +249,7 @@ class Recorder:
             journal.add(self._events.popleft())
         journal.advance(now, position, sources.ledger)
         epoch, since = sources.reached() or (self._decision.boundary, now)
-        journal.note_snapshots(epoch // sources.config.protect_every, since)
+        journal.note_snapshots(sources.plan().count(epoch), since)
         if (boundary := self._sampler.take_boundary()) is not None:
             self._add(boundary)
 

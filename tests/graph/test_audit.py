@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 import random
 import re
 from types import SimpleNamespace
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -275,6 +277,92 @@ def test_the_second_init_leaves_the_generators_as_they_were():
     np.random.seed(3)
     assert job_with(np.random.random, lambda task: seen.append(task.x), epochs=1).start() == 0
     assert seen == np.random.RandomState(3).random(2).tolist()
+
+
+class Slotted(tg.Task):
+    __slots__ = ("buffer", "steps")
+
+    def init(self, framework):
+        self.steps, self.buffer = 0, np.zeros(2)
+
+    def set_epoch(self, ctx, epoch):
+        self.steps += 1
+        self.buffer[:] = epoch
+        ctx.compose(lambda ins, outs: None)
+
+
+STEPS, HISTORY, WRITTEN, BUFFER, WEIGHTS = 0, [], [], tg.scratch(np.zeros(2)), {}
+LOG = logging.getLogger(__name__)
+
+
+def count_step():
+    global STEPS
+    STEPS += 1
+
+
+class Sharing(tg.Task):
+    losses: ClassVar = []
+
+    def init(self, framework):
+        self.id = framework.task_id
+        WEIGHTS[self.id] = framework.protect("w", np.zeros(2))
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: HISTORY.append(epoch))
+        ctx.on_commit(self.write, epoch)
+        self.losses.append(0.5)
+        count_step()
+        BUFFER[:] = epoch
+        WEIGHTS[self.id][:] += 1
+        LOG.debug("epoch %d", epoch)
+
+    def write(self, epoch):
+        WRITTEN.append(epoch)
+
+
+@pytest.mark.parametrize(
+    ("cls", "named"), [(Slotted, ["self.steps of task 0"]), (Sharing, ["HISTORY", "STEPS", "Sharing.losses"])]
+)
+def test_state_in_slots_classes_and_global_variables_is_named(capsys, cls, named):
+    job = tg.Job("elsewhere", num_tasks=2, epochs=6)
+    job.set_task_builder(lambda task_id: cls())
+    before = dict(vars(cls))
+    assert job.start() == 0
+    assert sorted(re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err)) == named
+    assert {name: vars(cls)[name] for name in before} == before
+
+
+BY_PROCESS = """
+import os, sys, time, numpy as np, taskgraph as tg
+
+class Node(tg.Task):
+    def init(self, framework):
+        self.offset, self.unused, self.same = os.getpid(), os.getpid(), np.arange(framework.task_id + 1)
+        self.total = framework.protect("total", np.zeros(1))
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.add)
+
+    def add(self, ins, outs):
+        self.total += self.offset + self.same.sum()
+        time.sleep(0.01)
+
+job = tg.Job("by-process", 2, epochs=5000, strict=1)
+job.set_task_builder(lambda task_id: Node())
+sys.exit(job.start())
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    "env",
+    [{"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_RANKS_PER_HOST": "1"}, {"TASKGRAPH_FAULTS": "kill rank=1 epoch=50"}],
+    ids=["by a backup", "after a failure"],
+)
+def test_an_init_that_depends_on_the_process_is_named(mpirun, env):
+    done = mpirun.run(BY_PROCESS, ranks=2, ulfm=True, env=env)
+    assert done.status == 1, done
+    assert re.search(r"strict: self\.offset of task \d is different in two processes", done.stderr), done
 
 
 FORGETFUL = """

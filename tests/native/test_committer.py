@@ -22,7 +22,7 @@ from taskgraph.errors import EpochAborted
 from taskgraph.protocol.commit import Commit, Contribution
 from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.protocol.messages import Copy, Topic
-from taskgraph.protocol.replication import SLOTS
+from taskgraph.protocol.snapshot_plan import SLOTS
 from taskgraph.protocol.tree import tree_place
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.copies import decode_copy, encode_copy

@@ -19,6 +19,7 @@ from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.member import FastMember, Member, RankPhase
 from taskgraph.protocol.messages import Copy, Topic
 from taskgraph.protocol.placement import assign
+from taskgraph.protocol.snapshot_plan import Vote
 
 
 class Twins:
@@ -54,6 +55,7 @@ class Twins:
         unasked = self._knows and self._others_copy and not any(isinstance(action, do.Replicate) for action in said)
         assert said == (self._without_copies(other) if unasked else other), (event, details)
         assert (self.member.phase, self.member.boundary) == (self._other.phase, self._other.boundary)
+        assert self.member.plan == self._other.plan
         if self.member.fast_commit is None and self.member.phase is not RankPhase.LEFT:
             assert known(self.member) == known(self._other)
         return other
@@ -138,7 +140,10 @@ class Story:
         asked = 3 if epoch == self._ends_at and rank == len(self.twins) // 2 else NO_END
         idle = epoch == self._idle_in or (rank > 0 and self._rng.random() < 0.2)
         self.twins[rank].ask_for_copies(self._rng.random() < 0.5)
-        self._tell(rank, "finished", idle, asked, self._balance(rank, epoch))
+        self._tell(rank, "finished", idle, asked, self._balance(rank, epoch), self._vote())
+
+    def _vote(self):
+        return self._rng.choices(list(Vote), [3 * len(self.twins), 1, 0.2])[0]
 
     def _balance(self, rank, epoch):
         """Return a balance of this rank. Those of all ranks add up to 0 if the graph is valid."""
@@ -183,7 +188,7 @@ sizes = st.tuples(st.integers(1, 9), st.integers(1, 12))
 @given(
     st.integers(0, 2**32),
     sizes,
-    st.sampled_from([1, 1, 2, 3]),
+    st.sampled_from([1, 1, 2, 3, None, None]),
     st.integers(1, 12),
     st.sampled_from([0.0, 0.02, 0.2]),
     st.data(),
@@ -227,14 +232,14 @@ def test_the_fast_path_is_used_from_the_second_epoch_or_grid_point_to_the_last_b
     assert story.on_fast_path > 4 * (29 - 2 * every)
 
 
-@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize("every", [1, 3, None])
 def test_the_fast_path_is_used_most_of_the_time_where_copies_go_to_other_hosts(every):
     story = Story(random.Random(5), 4, 4, per_host=1, backups=1, epochs=60, every=every)
     assert story.run() == 60
     assert story.on_fast_path > 60
 
 
-@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize("every", [1, 3, None])
 def test_it_names_the_base_that_backups_have_whoever_has_copied_that(every):
     for seed in range(10):
         story = Story(random.Random(seed), 4, 4, per_host=1, backups=1, epochs=60, every=every, others_copy=True)

@@ -89,7 +89,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tasks", type=int, default=9, help="number of tasks (%(default)s)")
     parser.add_argument("--epochs", type=int, default=20, help="epochs (%(default)s)")
-    parser.add_argument("--every", type=int, default=1, help="epochs between two snapshots (%(default)s)")
+    parser.add_argument("--every", type=int, help="epochs between two snapshots (they are paced)")
     options = parser.parse_args()
 
     job = tg.Job("gossip", options.tasks, epochs=options.epochs, protect_every=options.every)

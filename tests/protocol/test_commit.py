@@ -18,13 +18,15 @@ from taskgraph.protocol.commit import (
     Watermarks,
     commit_of,
 )
+from taskgraph.protocol.snapshot_plan import Vote
 from taskgraph.protocol.tree import FANOUT, tree_place
 
 epochs = st.integers(0, 2**62)
 levels = st.integers(-1, 2**62)
+votes = st.sampled_from(Vote)
 balances = st.integers(0, 2**64 - 1)
 contributions = st.builds(
-    Contribution, epochs, st.booleans(), st.booleans(), st.integers(0, 255), balances, levels, levels
+    Contribution, epochs, st.booleans(), st.booleans(), st.integers(0, 255), balances, levels, levels, votes
 )
 live_ranks = st.sets(st.integers(0, 500), min_size=1, max_size=100).map(sorted)
 
@@ -34,7 +36,7 @@ def test_a_contribution_travels_as_it_is(contribution):
     assert Contribution.decode(contribution.encode()) == contribution
 
 
-@given(st.builds(Commit, epochs, st.booleans(), st.integers(0, 255), levels, levels))
+@given(st.builds(Commit, epochs, st.booleans(), st.integers(0, 255), levels, levels, votes))
 def test_a_commit_travels_as_it_is(said):
     assert Commit.decode(said.encode()) == said
 

@@ -18,6 +18,7 @@ from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, Topic, fate
+from taskgraph.protocol.snapshot_plan import AHEAD, Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
 from tests.simulator.schedules import Moment
@@ -442,7 +443,16 @@ class MainThreads:
         if world.schedule.by_shutdown and epoch + 1 == world.schedule.epochs and 0 in mine:
             asked = 3
         balance = 0 if rank.graphs is None else rank.graphs.balance
-        rank.actions.extend(rank.member.finished(False, asked, balance))
+        rank.actions.extend(rank.member.finished(False, asked, balance, self._vote(epoch)))
+
+    def _vote(self, epoch: int) -> Vote:
+        """Return what a rank thinks of the next snapshot. Each has its own clock, so the ranks disagree."""
+        schedule = self._world.schedule
+        if schedule.every is not None:
+            return Vote.LATER
+        if schedule.checkpoint_every and (epoch + AHEAD) % schedule.checkpoint_every == 0:
+            return Vote.NEEDED
+        return self._world.rng.choices(list(Vote), [6, 1 + schedule.seed % 3, 0.3])[0]
 
     def _raise(self, rank: Rank, *, real: bool) -> None:
         """Raise an exception in user code. The sidecar reports it, and etcd refuses the report if it does not count."""

@@ -12,9 +12,21 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from taskgraph.protocol import ending, etcd_keys, failover, history, member, messages, outage, replication, resume
+from taskgraph.protocol import (
+    ending,
+    etcd_keys,
+    failover,
+    history,
+    member,
+    messages,
+    outage,
+    replication,
+    resume,
+    snapshot_plan,
+)
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Fate
+from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from tests.simulator import main_thread
 
 
@@ -37,8 +49,8 @@ class Mutation:
     seed: int
 
 
-def _some_tasks(boundary: int, every: int, tasks: tuple[int, ...]) -> tuple[int, ...]:
-    return tuple(task for task in tasks if boundary % (every + task % 2) == 0)
+def _some_tasks(boundary: int, plan: SnapshotPlan, tasks: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(task for task in tasks if boundary % ((plan.every or 1) + task % 2) == 0)
 
 
 def _by_tag(message: main_thread.Message, own: int, tag_bits: int) -> int:
@@ -67,6 +79,11 @@ MUTATIONS = {
     "due": Mutation("all tasks take snapshots at the same boundaries", {replication.due: _some_tasks}, 0),
     "has_room": Mutation(
         "a host keeps at most three snapshots of a task", {replication.has_room: lambda kept: True}, 5
+    ),
+    "fills_slots": Mutation(
+        "a rank that may lack a slot for a paced snapshot is told what is safe",
+        {snapshot_plan.fills_slots: lambda chosen, safe, committed: False},
+        88,
     ),
     "to_refill": Mutation(
         "a new backup receives all snapshots from the safe boundary on", {replication.to_refill: _newest_only}, 414199

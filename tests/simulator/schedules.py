@@ -89,7 +89,7 @@ class Schedule:
     placement: str
     epochs: int
     by_shutdown: bool
-    every: int
+    every: int | None
     nondeterministic: bool
     holds_gil: bool
     slow: bool
@@ -130,12 +130,15 @@ class Schedule:
 ON_HOSTS = (Kind.KILL_HOST, Kind.CUT, Kind.KILL_KEEPER, Kind.SLEEP)
 SUSPENSIONS = (Kind.SUSPEND, Kind.SUSPEND_ALL)
 """Faults that hit all hosts alike. No rank may be lost by them."""
+_PACED = (4, 6, 8, 9, 12)
+"""In the schedules whose seeds leave these remainders by 20, the ranks vote on snapshots."""
 _MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
 
 
 def schedule(seed: int) -> Schedule:
     """Return the schedule of a seed. These jobs are so small that all sidecars would get the inventories."""
-    return replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
+    plan = replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
+    return replace(plan, every=None) if seed % 20 in _PACED and plan.placement != "steps" else plan
 
 
 def _drawn(seed: int) -> Schedule:
@@ -162,7 +165,7 @@ def _drawn(seed: int) -> Schedule:
     if rng.random() < 0.1:
         plan = replace(plan, stateless=frozenset(rng.sample(range(plan.tasks), rng.randint(1, plan.tasks))))
     if random.Random(~seed).random() < 0.25:
-        plan = replace(plan, checkpoint_every=plan.every * rng.choice([1, 1, 2]))
+        plan = replace(plan, checkpoint_every=(plan.every or 1) * rng.choice([1, 1, 2]))
     if rng.random() < 0.01:
         plan = replace(plan, mismatch_at=rng.randrange(epochs), mismatch_is_quiet=seed % 2 == 0)
     faults = [_timed(rng, plan) for _ in range(rng.choice([0, 1, 1, 1, 2]))]

@@ -57,6 +57,10 @@ class Control(Protocol):
     def needs_boundary(self) -> bool:
         """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
 
+    @property
+    def wants_snapshot(self) -> Callable[[Epoch], bool]:
+        """Returns True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
+
     def finishing(self) -> None:
         """Note that the last epoch is finished. The worker calls this before ``exit`` of the tasks."""
 
@@ -89,6 +93,10 @@ class NoControl:
         return True
 
     def needs_boundary(self) -> bool:
+        """Return False."""
+        return False
+
+    def wants_snapshot(self, boundary: Epoch) -> bool:
         """Return False."""
         return False
 

@@ -16,11 +16,13 @@ from typing import Any
 
 from taskgraph import trace
 from taskgraph._native.bindings import first_changed
+from taskgraph._native.bundles import bundled, unbundled
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.committer import LEFT, NOT_DONE
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph.engine.worker.composing import ChannelEnds, Composing
 from taskgraph.engine.worker.control import NAP_S, Control
+from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
@@ -32,6 +34,7 @@ from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.member import FastMember, RankPhase
 from taskgraph.protocol.messages import ALWAYS, Copy, Fate, RankActions, Topic, fate
+from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.copies import ArrivedCopy, decode_copy
 from taskgraph.snapshots.replicas import JobDefinition, Replica, Replicas
@@ -47,6 +50,9 @@ _TOPICS = {int(topic): topic for topic in Topic}
 
 _MANY_TASKS = 256
 """With more tasks than this, full collections of garbage would delay the first commit of a generation."""
+
+_NO_VOTE = int(Vote.LATER)
+"""What a rank contributes if ``protect_every`` fixes the boundaries with a snapshot."""
 
 _COMMITTING = (Topic.CONTRIBUTION, Topic.COMMIT, Topic.WATERMARKS_UP, Topic.WATERMARKS_DOWN)
 _ENDING = (Topic.OVER, Topic.OVER_ACK, Topic.LEAVE)
@@ -93,7 +99,7 @@ class Worker:
         self._control = control
         self._snapshots = snapshots
         self._decision = decision
-        self._member = FastMember(rank, host, epochs=config.epochs, every=config.protect_every, fast_commit=FastCommit)
+        self._member = FastMember(rank, host, epochs=config.epochs, every=config.snapshot_grid, fast_commit=FastCommit)
         codec = Codec()
         self._runner = EpochRunner(codec)
         self._transport: Transport | None = None
@@ -107,6 +113,13 @@ class Worker:
         self._composing = Composing(rank, self._replicas, self._runner, self._transport)
         self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()
         self._committer = snapshots.committer(self._transport, self._queue)
+        self._saves_always = config.snapshot_grid == 1
+        self._saving_s = 0.0
+        self._pacer: Pacer | None = None
+        if config.snapshot_grid is None:
+            self._pacer = Pacer(config, self._member, self._replicas, self._spent_s, control.wants_snapshot)
+        self._outbox: dict[Rank, list[list[Any]]] = {}
+        """The copies of snapshots that consecutive actions send. Those for one rank leave as one message."""
         self._is_computing = False
         """While an epoch runs, messages are handled on arrival."""
         self._is_committing = False
@@ -192,7 +205,11 @@ class Worker:
         """The generation that this rank has adopted."""
         return self._member.generation
 
-    # ---- for the sampler, in its thread ----
+    # ---- for other threads ----
+
+    def plan(self) -> SnapshotPlan:
+        """Return the boundaries with a snapshot."""
+        return self._member.plan
 
     @property
     def primaries(self) -> list[Replica]:
@@ -265,7 +282,11 @@ class Worker:
         for action in actions:
             if not ends and not admits(generation):  # `protocol.messages.may_act`
                 raise EpochAborted
+            if self._outbox and type(action) is not do.Replicate:
+                self._empty_outbox()
             answer = _EXECUTE[type(action)](self, action) or ()
+        if self._outbox:
+            self._empty_outbox()
         return answer
 
     def _serve(self) -> bool:
@@ -291,37 +312,46 @@ class Worker:
         fast_commit = self._fast_commit = self._begin_fast_path()
         if fast_commit is not None or epoch > self._decision.boundary:
             self._until_first_commit.close()
-        with_callback = [replica.id for replica in self._replicas.primaries if replica.overrides_committed]
+        replicas, pacer, vote = self._replicas, self._pacer, _NO_VOTE
+        has_callbacks = any(replica.overrides_committed for replica in replicas.primaries)
         called = -1 if fast_commit is None else fast_commit.safe
         has_backups = self._transport is not None and self._member.has_backups
         while True:
             idle = self._compute(epoch)
             if has_backups and self._member.is_behind:
                 self._receive_acknowledgements()
-            if fast_commit is None or self._committer is None or self._replicas.asked != NO_END:
+            if pacer is not None:
+                vote = pacer.vote(epoch)
+            if fast_commit is None or self._committer is None or replicas.asked != NO_END:
                 break
-            if self._replicas.has_calls:  # the snapshot has to contain these calls, and compiled code saves only arrays
+            if replicas.has_calls and fast_commit.saves_next:  # the snapshot has to contain them: see `SlotWriter`
                 self._committer.end()
                 break
             self._is_committing = True
-            done = self._committer.commit(idle, self._runner.balance)
+            done = self._committer.commit(idle, self._runner.balance, vote)
             self._is_committing = False
             if done == NOT_DONE:
                 break
             if done == LEFT:
                 return ()
-            if with_callback:
-                until = fast_commit.safe
-                for task in with_callback:
-                    self._replicas.committed(task, called, until, self._snapshots)
+            if (has_callbacks or replicas.has_calls) and (until := fast_commit.safe) > called:
+                for task in replicas.awaiting_commit():
+                    replicas.committed(task, called, until, self._snapshots)
                     self._check_floor()
                 called = until
             epoch += 1
-        return self._member.finished(idle, self._replicas.asked, self._runner.balance)
+        return self._member.finished(idle, replicas.asked, self._runner.balance, vote)
+
+    def _spent_s(self) -> float:
+        """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
+        writing_ns = 0 if self._committer is None else self._committer.saving_ns
+        storing_ns = 0 if self._transport is None else self._transport.copying_ns
+        return self._saving_s + (writing_ns + storing_ns) / 1e9
 
     def _stop_epochs(self) -> None:
         """Reset the state of the epoch that was interrupted, as the generation is over."""
         self._is_computing = self._is_committing = False
+        self._outbox.clear()
         if self._committer is not None:
             self._committer.end()
 
@@ -336,7 +366,7 @@ class Worker:
         if self._committer is None or not isinstance(fast_commit, FastCommit):
             return None
         writers = self._snapshots.writers(replica.id for replica in self._replicas.primaries)
-        if writers is None:
+        if writers is None and self._saves_always:
             return None
         copy = self._send_copies if self._member.has_backups else None
         copy_writers = self._snapshots.copy_writers(replica.id for replica in self._replicas if replica.context is None)
@@ -346,7 +376,9 @@ class Worker:
     @counts_as("saving")
     def _send_copies(self, boundary: Epoch) -> None:
         """Send the snapshots that compiled code has taken at a boundary to the backups."""
+        saving_s = self._saving_s
         self._execute(self._member.copies(boundary))
+        self._saving_s = saving_s  # compiled code counts this time
 
     def _compute(self, epoch: Epoch) -> bool:
         """Run an epoch up to its commit. Return True if no task composed anything."""
@@ -358,12 +390,15 @@ class Worker:
         self._is_computing = True
         if self._queue:
             self._handle_all()
+        replicas = self._replicas
+        is_audited = epoch >= replicas.next_audit
+        if is_audited:
+            replicas.before_audit()
         idle = self._composing.compose(epoch)
         self._runner.run()
-        replicas = self._replicas
         if first_changed(replicas.bindings) >= 0:
             replicas.check_changed_tasks()
-        if epoch >= replicas.next_audit:
+        if is_audited:
             replicas.audit(epoch)
         if self._transport is not None:
             if trace.hook is not None:
@@ -402,7 +437,11 @@ class Worker:
 
     @counts_as("saving")
     def _snapshot(self, action: do.TakeSnapshot) -> RankActions:
+        began = time.monotonic()
         self._snapshots.take(action, self._replicas)
+        self._saving_s += time.monotonic() - began
+        if self._pacer is not None:
+            self._pacer.weigh()
         trace.reached("snapshot.complete")
         return self._member.snapshot_taken()
 
@@ -413,6 +452,8 @@ class Worker:
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
         for task, calls_done in self._decision.calls_done:
             self._replicas.forget_calls(task, calls_done)
+        if self._pacer is not None:
+            self._pacer.adopted()
         self._control.resumed(self._decision)
         if self._decision.follows_failure:
             trace.reached("recovery.restored", self._decision)
@@ -428,12 +469,23 @@ class Worker:
 
     @counts_as("saving")
     def _replicate(self, action: do.Replicate) -> None:
-        assert self._transport is not None
         trace.reached("replicate.begin")
+        began = time.monotonic()
         frames = self._snapshots.copy_frames(action)
         if frames is not None:
-            self._transport.send_copy(action.to, frames)
-            trace.reached("replicate.sent")
+            self._outbox.setdefault(action.to, []).append(frames)
+        self._saving_s += time.monotonic() - began
+
+    @counts_as("saving")
+    def _empty_outbox(self) -> None:
+        assert self._transport is not None
+        began = time.monotonic()
+        outbox, self._outbox = self._outbox, {}
+        for rank, copies in outbox.items():
+            for frames in bundled(copies):
+                self._transport.send_copy(rank, frames)
+                trace.reached("replicate.sent")
+        self._saving_s += time.monotonic() - began
 
     def _explain_mismatch(self, action: do.ExplainMismatch) -> None:
         self._composing.explain_mismatch(action.epoch)
@@ -478,11 +530,14 @@ class Worker:
 
     @counts_as("saving")
     def _on_copy(self, source: Rank, frames: list[Any]) -> None:
-        copy = decode_copy(frames)
-        if self._is_committing and not self._queue and self._member.takes_at_once(copy.commit_point):
-            self._execute(self._copy(source, copy))
-        else:
-            self._handle(self._copy, source, copy)
+        copies = unbundled(frames)
+        if len(copies) > 1 and self._committer is not None:
+            del copies[: self._committer.receive_copies(source, copies)]
+        for copy in map(decode_copy, copies):
+            if self._is_committing and not self._queue and self._member.takes_at_once(copy.commit_point):
+                self._execute(self._copy(source, copy))
+            else:
+                self._handle(self._copy, source, copy)
 
     def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
         self._arrived = copy
@@ -499,7 +554,11 @@ class Worker:
         arrived, self._arrived = self._arrived, None
         assert arrived is not None
         trace.reached("replicate.arrived")
-        if self._snapshots.store(arrived):
+        began = time.monotonic()
+        is_stored = self._snapshots.store(arrived)
+        if not (self._is_computing or self._is_committing):  # else the transport counts this time
+            self._saving_s += time.monotonic() - began
+        if is_stored:
             trace.reached("replicate.stored")
             self._execute(self._member.stored(action.source, action.snapshot))
         else:  # the host lacks the snapshot that the change applies to, or the copy was damaged on the way

@@ -32,7 +32,7 @@ def long_boundary(event: Event, record: Record) -> str:
     advice = {
         "tg.steps": "Name what the next step does not need in scratch=",
         "tg.run": "Mark what the next step does not need by tg.scratch",
-        "graph": "protect_every= saves it less often",
+        "graph": "Protect only what a later epoch needs",
     }
     return f"{line}; the largest variables are {largest}. {advice[record.kind]}" if largest else line
 

@@ -1,0 +1,120 @@
+"""The vote of a graph's rank on the next snapshot: it reads the clock and the tasks, and asks `protocol.pacing`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from time import monotonic
+
+from taskgraph.config import Config
+from taskgraph.ids import Epoch
+from taskgraph.notices import say
+from taskgraph.protocol.member import Member
+from taskgraph.protocol.pacing import CALLS_BYTES, GraphPace, LossLimit, is_small
+from taskgraph.protocol.snapshot_plan import AHEAD, Vote
+from taskgraph.snapshots.replicas import Replicas
+
+# Looking up a member of an enumeration takes as long as the rest of a vote.
+_PAYS, _LATER, _NEEDED = int(Vote.PAYS), int(Vote.LATER), int(Vote.NEEDED)
+
+
+class Pacer:
+    """Votes after each epoch of one rank.
+
+    Parameters
+    ----------
+    spent_s
+        Returns how long this rank has spent on snapshots and their copies, since it began.
+    is_wanted
+        Returns True if a checkpoint or a stop needs a snapshot of a boundary.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        member: Member,
+        replicas: Replicas,
+        spent_s: Callable[[], float],
+        is_wanted: Callable[[Epoch], bool],
+    ) -> None:
+        self._config = config
+        self._member, self._replicas = member, replicas
+        self._spent_s, self._is_wanted = spent_s, is_wanted
+        self._limit: LossLimit | None = None
+        self._pace: GraphPace | None = None
+        self._always: int | None = None
+        """The vote in each epoch without a new call of ``on_commit``; None: it depends on the clock."""
+        self._is_small = False
+        self._voted_at = self._pays_at = self._needed_at = 0.0
+        self._saved_bytes = self._seen_bytes = 0
+
+    def adopted(self) -> None:
+        """Begin anew with the tasks of a generation."""
+        if self._limit is None:
+            self._limit = LossLimit(self._config.max_lost_s, has_backups=self._member.has_backups, unit="epochs")
+        self._pace = None
+        self._voted_at = monotonic()
+        self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
+        self.weigh()
+
+    def weigh(self) -> None:
+        """Look at the size of the state, which a snapshot of objects may have changed."""
+        config, primaries = self._config, self._replicas.primaries
+        self._is_small = is_small(len(primaries), (replica.nbytes for replica in primaries))
+        is_pace_given = config.protect_every is not None or config.max_lost_s is not None
+        if not is_pace_given and any(replica.overrides_committed for replica in primaries):
+            self._always = _NEEDED
+        else:
+            self._always = _PAYS if self._is_small and config.max_lost_s is None else None
+
+    def vote(self, epoch: Epoch) -> int:
+        """Return the `Vote` of this rank, which has just finished an epoch."""
+        if self._is_wanted(epoch + AHEAD):
+            self._vote_by_clock()
+            return _NEEDED
+        always = self._always
+        if always == _NEEDED or (always == _PAYS and self._replicas.call_bytes == self._saved_bytes):
+            self._pace = None
+            return always
+        return self._vote_by_clock()
+
+    def _vote_by_clock(self) -> int:
+        now, call_bytes, pace = monotonic(), self._replicas.call_bytes, self._pace
+        has_calls = call_bytes != self._saved_bytes
+        began = self._voted_at if pace is not None or self._always is None else now
+        self._voted_at = now
+        if pace is None:
+            pace = self._begin_pace(now)
+        saves = self._member.saves_next
+        if saves:
+            self._note_snapshot(pace, now)
+        elif self._seen_bytes == self._saved_bytes != call_bytes:
+            pace.called(began)
+            self._seen_bytes, self._needed_at = call_bytes, pace.needed_at
+        boundary_at = now + (now - began)  # the next epoch may take as long as this one
+        if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= CALLS_BYTES:
+            return _NEEDED
+        if self._is_small and not has_calls:
+            return _PAYS
+        if saves and not pace.knows_cost and not self._is_small:
+            return _LATER
+        if boundary_at >= self._pays_at:  # copies may have arrived since this was computed
+            self._pays_at = pace.pays_at(self._spent_s())
+        pays = boundary_at >= self._pays_at
+        if saves:  # the snapshot that follows may be cheaper than those before
+            self._pays_at = -math.inf
+        return _PAYS if pays else _LATER
+
+    def _begin_pace(self, now: float) -> GraphPace:
+        assert self._limit is not None
+        pace = self._pace = GraphPace(self._limit, now, self._spent_s())
+        self._pays_at, self._needed_at = -math.inf, pace.needed_at
+        return pace
+
+    def _note_snapshot(self, pace: GraphPace, now: float) -> None:
+        """Note that a snapshot follows this vote. It covers all calls so far."""
+        news = pace.saving(now, self._spent_s())
+        if news is not None and self._replicas.primaries and self._replicas.primaries[0].id == 0:
+            say(news)
+        self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
+        self._pays_at, self._needed_at = -math.inf, pace.needed_at

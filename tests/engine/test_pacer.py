@@ -1,0 +1,83 @@
+"""How a rank of a graph votes on snapshots, on a clock that the test moves."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from taskgraph.config import Config
+from taskgraph.engine.worker import pacer
+from taskgraph.protocol.pacing import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
+from taskgraph.protocol.snapshot_plan import SnapshotPlan
+
+LARGE = SMALL_BYTES + 1
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Return a function that runs the epochs of one rank, and returns the boundary and the time of each snapshot."""
+
+    def run(epochs, epoch_s, cost_s, *, nbytes=LARGE, tasks=1, calls=lambda epoch: 0, wanted=(), **options):
+        now = spent_s = 0.0
+        monkeypatch.setattr(pacer, "monotonic", lambda: now)
+        primaries = [SimpleNamespace(id=task, nbytes=nbytes, overrides_committed=False) for task in range(tasks)]
+        replicas, member = SimpleNamespace(primaries=primaries, call_bytes=0), SimpleNamespace(has_backups=False)
+        voter = pacer.Pacer(
+            Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
+        )
+        voter.adopted()
+        plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
+        for epoch in range(epochs):
+            now += epoch_s
+            replicas.call_bytes += calls(epoch)
+            member.saves_next = plan.is_due(epoch + 1)
+            plan = plan.after(epoch, voter.vote(epoch))
+            if member.saves_next:
+                now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
+        return snapshots
+
+    return run
+
+
+def longest_gap_s(snapshots):
+    return max(after - before for before, after in pairwise(snapshots.values()))
+
+
+@pytest.mark.parametrize(("nbytes", "tasks"), [(LARGE, 1), (8, SMALL_TASKS + 1)])
+def test_snapshots_take_one_percent_of_the_time(run, nbytes, tasks):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=nbytes, tasks=tasks)) <= 104
+
+
+def test_a_small_state_is_saved_in_each_epoch_whatever_that_costs(run):
+    assert list(run(100, 1e-5, 1.0, nbytes=SMALL_BYTES)) == list(range(1, 101))
+
+
+def test_a_call_now_and_then_leaves_it_so(run):
+    assert list(run(100, 1e-5, 1.0, nbytes=8, calls=lambda epoch: epoch % 10 == 0)) == list(range(1, 101))
+
+
+def test_calls_in_each_epoch_make_it_paced(run):
+    assert len(run(10_000, 1e-5, 1e-4, nbytes=8, calls=lambda epoch: 1)) < 20
+
+
+def test_a_large_state_is_saved_in_each_epoch_if_epochs_are_long(run):
+    assert set(run(100, 60.0, 0.1)) >= set(range(3, 101))
+
+
+def test_the_loss_is_bounded_and_the_job_says_what_that_costs(run, capsys):
+    assert 8 < longest_gap_s(run(2000, 0.1, 1.0, max_lost_s=10)) <= 10
+    assert capsys.readouterr().err.count("a failure costs at most 10 s of work") == 1
+
+
+def test_a_call_waits_for_a_second(run):
+    assert list(run(600, 1 / 64, 100.0, calls=lambda epoch: epoch == 500)) == [1, 500 + 64]
+
+
+def test_large_calls_do_not_wait(run):
+    assert list(run(100, 0.001, 100.0, calls=lambda epoch: CALLS_BYTES * (epoch == 50))) == [1, 52]
+
+
+def test_a_checkpoint_gets_its_boundary(run):
+    assert list(run(100, 0.001, 100.0, wanted=(40, 41))) == [1, 40, 41]
