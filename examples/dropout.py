@@ -5,7 +5,7 @@ mean comes down again, and every task takes the same step. The result has the sa
 after a failure.
 
     python examples/dropout.py
-    TASKGRAPH_FAULTS="kill rank=1 epoch=100" mpirun --with-ft ulfm -n 4 python examples/dropout.py
+    TASKGRAPH_FAULTS="kill rank=1 epoch=100" mpirun -n 4 python examples/dropout.py
 """
 
 import sys

@@ -10,7 +10,7 @@ Task (i, j) has the block X[i, j], and a copy of the two slices W[i] and H[j] th
 So an epoch has one exchange along the rows of the grid, and one along its columns. The last epoch has another graph,
 which collects the factors. They are compared with those of scikit-learn.
 
-    mpirun --with-ft ulfm -n 4 python examples/factorize.py
+    mpirun -n 4 python examples/factorize.py
 """
 
 import sys

@@ -10,7 +10,7 @@ only the weights are protected.
 
 The last epoch collects the weights. They are compared with those that scikit-learn learns from the same batches.
 
-    mpirun --with-ft ulfm -n 4 python examples/pipeline.py
+    mpirun -n 4 python examples/pipeline.py
 """
 
 import sys

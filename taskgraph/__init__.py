@@ -121,6 +121,8 @@ _old_paths.install()
 if _is_supervisor():
     atexit.register(gc.freeze)  # it has nothing to finalize, so Python's last collections need not look
 else:
+    if "PRTE_LAUNCHED" in os.environ:  # by Open MPI 5. This comes first, while a fork is still safe
+        importlib.import_module("taskgraph.system.waiter.fork").fork_waiter()
     _load(_LOADED_AT_ONCE)
 
 # A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.

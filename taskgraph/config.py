@@ -41,7 +41,7 @@ _CHOICES = {
     "resume": Resuming,
     "array": ArrayUse,
 }
-_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams")
+_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -229,6 +229,9 @@ class Config:
     """The directory in which ``taskgraph run`` was started. It sets this; do not set it yourself."""
     waiting: Waiting = "auto"
     """How a rank waits for messages: ``"spin"``, ``"yield"``; ``"auto"``: spin if each rank has a core."""
+    waiter: int = 1
+    """0: under plain ``mpirun`` a graph does not fork, and ends when a rank dies. This option can be set only in the
+    environment."""
 
     def __post_init__(self) -> None:
         name: object = self.name  # may be of any type if the caller uses no type checker
@@ -370,6 +373,8 @@ class Config:
         """
         if (directory := arguments.get("directory")) is not None:
             raise UsageError(f"directory={directory!r}: set TASKGRAPH_DIRECTORY instead, which the launcher reads too")
+        if (waiter := arguments.get("waiter")) is not None:
+            raise UsageError(f"waiter={waiter!r} comes too late: set TASKGRAPH_WAITER, which 'import taskgraph' reads")
         refuse_unknown(environ)
         values = {option: _plain(option, value) for option, value in arguments.items() if value is not None}
         given = values.keys() | (_INTERVALS if values.keys() & _INTERVALS else set())

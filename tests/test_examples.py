@@ -103,7 +103,7 @@ def test_the_first_program_gives_the_same_weights_on_four_ranks_and_in_one_proce
 def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
     """Run a graph on four ranks that `mpirun` starts, with a fault from which it recovers in place."""
     env = {f"TASKGRAPH_{name.upper()}": value for name, value in {"faults": fault, **options}.items()}
-    done = mpirun.run(script, ranks=4, ulfm=True, env=env | {"OMP_NUM_THREADS": "1"}, timeout_s=240)
+    done = mpirun.run(script, ranks=4, env=env | {"OMP_NUM_THREADS": "1"}, timeout_s=240)
     assert (done.status, "takes over" in done.stderr) == (0, True), done
     return done
 
@@ -130,7 +130,7 @@ def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
     found = blocks(ROOT / "README.md")
     (at,) = [at for at, block in enumerate(found) if block.language == "console" and f" {name}\n" in block.code]
     command, *lines = found[at].code.splitlines()
-    launcher = {"relax.py": "taskgraph run -n 2", "ring.py": "mpirun --with-ft ulfm -n 4 python"}[name]
+    launcher = {"relax.py": "taskgraph run -n 2", "ring.py": "mpirun -n 4 python"}[name]
     fault = re.fullmatch(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher} {name}', command)[1]
     (directory / name).write_text(found[at - 1].code, encoding="utf-8")
     return directory / name, fault, [line for line in lines if not line.startswith("taskgraph: ")]

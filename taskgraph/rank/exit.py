@@ -29,6 +29,7 @@ from taskgraph.system.mpi_files import own_segments, remove_own_segments
 from taskgraph.system.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.system.processes import Process, open_pidfd
 from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.system.waiter.fork import leave_finalize_to_waiter
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -231,6 +232,7 @@ def exit_without_mpi(status: int) -> int:
     """
     forget_exit()
     never_finalize()
+    leave_finalize_to_waiter()
     _exit.status, _exit.without_mpi = status, True
     return status
 

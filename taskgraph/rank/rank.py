@@ -26,7 +26,7 @@ from taskgraph.config import Config
 from taskgraph.engine.host.roster import leave
 from taskgraph.engine.host.start_cleanup import starting
 from taskgraph.engine.host_snapshots import HostSnapshots
-from taskgraph.engine.site import ROOT, Site, StartFailed, conclude, is_cut_off, lost_ranks, meet, together
+from taskgraph.engine.site import ROOT, Site, StartFailed, conclude, from_all, is_cut_off, lost_ranks, meet, together
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.board import EtcdBoard
@@ -58,13 +58,14 @@ from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resu
 from taskgraph.snapshots.hooks import JoinedRanks
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.system.host_directory import HostDir
-from taskgraph.system.launcher import launchers, survives, warn_of_mortality
+from taskgraph.system.launcher import Obstacle, launchers, survives, warn_of_mortality
 from taskgraph.system.mpi import open_communicator, open_transport
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.system.processes import Process, alive
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.transport import Handlers, Transport
+from taskgraph.system.waiter import fork as waiter
 from taskgraph.tasks.codec import Codec
 from taskgraph.watch.record_place import RecordPlace
 
@@ -108,8 +109,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         waiting.append(communicator)
         try:
             site = meet(communicator, definition.config, attempt, job)
+            obstacle = None if attempt is not None else _obstacle_to_waiters(communicator)
             if site.rank == ROOT:
-                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs)
+                warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs, obstacle)
                 _warn_of_slow_network(site)
             if (compare := definition.hooks.compare) is not None:
                 together(communicator, partial(compare, communicator))
@@ -153,6 +155,15 @@ def _refusal_of_transport() -> Ending | None:
     setting = forced_transport((), os.environ) if survives(os.environ) else None
     why = f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which launches the job again"
     return None if setting is None else Ending(status=1, message=why)
+
+
+def _obstacle_to_waiters(communicator: Intracomm) -> Obstacle | None:
+    """Return why the first rank that needs a waiter has none, or None. If only some ranks have ULFM, none keeps it."""
+    has_ulfm, obstacles = zip(*from_all(communicator, (survives(os.environ), waiter.obstacle())), strict=True)
+    obstacle: Obstacle | None = next(filter(None, obstacles), None)
+    if obstacle is not None and survives(os.environ) and not all(has_ulfm):
+        waiter.give_up(obstacle)
+    return obstacle
 
 
 def _warn_of_slow_network(site: Site) -> None:
@@ -332,6 +343,8 @@ def _work(
     """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
     has_program_ended = definition.config.needs.calls_engine
     returns_result = definition.returns_result and not has_program_ended
+    if definition.config.needs.recovers_in_place:
+        waiter.enter_job()
     try:
         ending = Ending(status=worker.run())
     except JobEnded as ended:
@@ -343,6 +356,7 @@ def _work(
         background.end_checkpoints(finished=True)
     background.watching.close(ending, None if ending.message else control.last_position)
     trace.reached("end", ending)
+    waiter.leave_job()
     survived = bool(failures_before(worker.generation)) or background.has_lost
     if not ending.lost:
         has_result = not has_program_ended and (not returns_result or background.has_result)

@@ -13,6 +13,7 @@ from types import TracebackType
 from taskgraph.errors import UsageError
 from taskgraph.notices import notice
 from taskgraph.rank.error_ending import users_traceback
+from taskgraph.system.waiter.fork import parent_of_ranks
 
 
 def print_refusals_once() -> None:
@@ -40,7 +41,7 @@ def _claim(text: str) -> socket.socket | None:
     """Return a socket whose name tells the other children of the launcher, or None if one of them has it."""
     claim = socket.socket(socket.AF_UNIX)
     with suppress(OSError):
-        claim.bind(f"\0taskgraph-{os.getuid()}-{os.getppid()}-says-{zlib.crc32(text.encode(errors='replace'))}")
+        claim.bind(f"\0taskgraph-{os.getuid()}-{parent_of_ranks()}-says-{zlib.crc32(text.encode(errors='replace'))}")
         return claim
     claim.close()
     return None

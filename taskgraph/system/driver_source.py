@@ -24,8 +24,17 @@ def shows_steps(program: Sequence[str]) -> bool:
 
     The modules beside the driver that it imports count too.
     """
-    used = {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
+    used = _used_by(program)
     return bool(used & _OF_STEPS) and not used & _OF_OTHERS
+
+
+def shows_graph(program: Sequence[str]) -> bool:
+    """Return whether a command is a Python program that uses `taskgraph.Job`, and has no other kind of job."""
+    return _used_by(program) & (_OF_STEPS | _OF_OTHERS) == {"Job"}
+
+
+def _used_by(program: Sequence[str]) -> set[str]:
+    return {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
 
 
 def source_of(program: Sequence[str]) -> dict[str, list[ast.AST]]:

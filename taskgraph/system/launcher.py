@@ -38,6 +38,15 @@ class Launched:
     launcher: str
 
 
+class Obstacle(NamedTuple):
+    """Why a rank under plain ``mpirun`` has no waiter."""
+
+    reason: str
+    """It follows "because" in a warning."""
+    allows_ulfm: bool = True
+    """Whether ``--with-ft ulfm`` is a way out."""
+
+
 class _Family(NamedTuple):
     launcher: str
     """Its name for people."""
@@ -160,13 +169,13 @@ def terminal(process: Process) -> bool:
     return target == "/dev/console" or target.startswith(("/dev/pts/", "/dev/tty"))
 
 
-_ULFM = "OMPI_MCA_mpi_ft_enable"
-"""``mpirun --with-ft ulfm`` sets it in each rank."""
+ULFM = "OMPI_MCA_mpi_ft_enable"
+"""``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` a graph sets it itself, for its waiters."""
 
 
 def survives(environ: Mapping[str, str]) -> bool:
     """Return True if the launcher keeps the other ranks running when one dies."""
-    return environ.get(_ULFM, "").lower() in ("1", "true", "yes", "on")
+    return environ.get(ULFM, "").lower() in ("1", "true", "yes", "on")
 
 
 def returns_0_without_ranks(launched_by: Sequence[Process], environ: Mapping[str, str]) -> bool:
@@ -195,21 +204,27 @@ def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
 
 
 def warn_of_mortality(
-    ranks: int, environ: Mapping[str, str], argv: Sequence[str], needs: ProgramNeeds = OF_TASKS
+    ranks: int,
+    environ: Mapping[str, str],
+    argv: Sequence[str],
+    needs: ProgramNeeds = OF_TASKS,
+    obstacle: Obstacle | None = None,
 ) -> None:
     """Log a warning if the death of one rank ends the job.
 
     There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
+    `obstacle` says why some rank has no waiter.
     """
     if ranks == 1 or from_environment("supervised", environ):
         return
+    supervised = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
     if not needs.recovers_in_place:
-        command = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
-        log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", command)
-    elif not survives(environ):
+        log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", supervised)
+    elif obstacle is not None or not survives(environ):
         other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
         log.warning(
-            "this job ends when one of its ranks dies; to survive that, start it with%s: %s",
+            "this job ends when one of its ranks dies%s; to survive that, start it with%s: %s",
+            "" if obstacle is None else f", because {obstacle.reason}",
             other,
-            survivable_command(ranks, argv),
+            survivable_command(ranks, argv) if obstacle is None or obstacle.allows_ulfm else supervised,
         )

@@ -178,15 +178,19 @@ def has_other_users() -> bool:
     return False
 
 
+def signal_at_death_of_parent(number: int) -> None:
+    """Let the kernel send this process a signal when the thread that has started it ends; 0: none."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
+
+
 @contextlib.contextmanager
 def killed_with_parent() -> Iterator[None]:
     """Let the kernel kill this process if its parent ends inside this context."""
-    prctl = ctypes.CDLL(None).prctl
-    prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    signal_at_death_of_parent(signal.SIGKILL)
     try:
         yield
     finally:
-        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(0))
+        signal_at_death_of_parent(0)
 
 
 @contextlib.contextmanager

@@ -18,6 +18,7 @@ from typing import TextIO
 
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.faults import Fault, draw
+from taskgraph.system.driver_source import shows_graph
 from taskgraph.testing.differences import Differences, in_file, in_printed
 from taskgraph.testing.leftovers import MARKER, SHARED, processes
 from taskgraph.testing.outputs import Outputs, content_of
@@ -26,6 +27,8 @@ from taskgraph.testing.spmd import LeftBehind, RunningJob
 
 _OWN_FILES = re.compile(r"taskgraph-|ompi\.|openmpi-|prte|pmix|mpich")
 """Matches the names of temporary files of taskgraph and MPI. All other temporary files belong to libraries."""
+
+_MORTAL = re.compile(r"this job ends when one of its ranks dies, because .*")
 
 SETTLE_S = 15.0
 """Seconds that processes and files may take to disappear after the launcher has ended."""
@@ -183,6 +186,8 @@ class Driver:
         if run.proof is None or run.verdict is not Comparison.RIGHT or messages or not run.proof.ends:
             why = run.why or next(iter(messages), "the job did not start, or the driver does not use taskgraph")
             raise TaskgraphError(f"the driver fails even though no fault was injected: {why}{_last_lines(run.errors)}")
+        if mortal := _MORTAL.search(run.errors):
+            raise UsageError(mortal[0])
         return Reference(run, run.proof, home)
 
     def again(self, reference: Reference) -> Differences:
@@ -331,9 +336,10 @@ def _names_launcher(command: Sequence[str]) -> bool:
 
 
 def check_command(command: Sequence[str]) -> None:
-    """Raise UsageError if the launcher would end the job as soon as a rank dies."""
-    if Path(command[0]).name in ("mpirun", "mpiexec", "prterun") and "--with-ft" not in command:
-        raise UsageError(f"{command[0]} ends a job as soon as a rank dies: add --with-ft ulfm")
+    """Raise UsageError if the launcher would end the job as soon as a rank dies. A graph needs no option for that."""
+    is_plain = Path(command[0]).name in ("mpirun", "mpiexec", "prterun") and "--with-ft" not in command
+    if is_plain and not any(shows_graph(command[at:]) for at in range(len(command))):
+        raise UsageError(f"{command[0]} ends a job that is no graph as soon as a rank dies: add --with-ft ulfm")
 
 
 def _dump_stacks(job: RunningJob) -> None:

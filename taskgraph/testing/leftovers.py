@@ -21,6 +21,7 @@ from pathlib import Path
 from taskgraph.system.files import read_process
 from taskgraph.system.mpi_files import lone_sessions
 from taskgraph.system.processes import alive
+from taskgraph.system.waiter.fork import PROGRAM as WAITER
 
 MARKER = "SPMD_JOB"
 """Name of the environment variable. It does not begin with ``TASKGRAPH_``, which is reserved for options."""
@@ -75,7 +76,7 @@ def waits(pid: int) -> str:
 
 def ranks(marker: str) -> dict[int, int]:
     """Return the pid of each live MPI rank. A child process of a rank inherits its variables, but does not count."""
-    found = {one.pid: one for one in processes(marker) if one.rank is not None}
+    found = {one.pid: one for one in processes(marker) if one.rank is not None and WAITER not in one.command}
     return {one.rank: pid for pid, one in sorted(found.items()) if one.rank is not None and one.parent not in found}
 
 

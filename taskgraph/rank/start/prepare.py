@@ -32,6 +32,7 @@ from taskgraph.system.launcher import launchers, returns_0_without_ranks
 from taskgraph.system.mpi_files import mpi_files
 from taskgraph.system.processes import Process
 from taskgraph.system.rank_status import RankStatusTable, hold_lifeline
+from taskgraph.system.waiter.fork import is_plain_launch
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -126,6 +127,7 @@ def prepare_host(
 
 def _spec(config: Config, site: Site) -> KeeperSpec:
     launched_by = launchers(Process.current())
+    is_unwatched = site.attempt is None and not is_plain_launch()  # by a supervisor, and by waiters
     is_whole_job = len(site.local) == len(site.hosts)
     return KeeperSpec(
         job=config.name,
@@ -141,7 +143,7 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
         launcher=launched_by,
         supervised=None if site.attempt is None else site.attempt.encode(),
         writes_checkpoints=config.checkpoint is not None,
-        ends_launcher=site.attempt is None and is_whole_job and returns_0_without_ranks(launched_by, os.environ),
+        ends_launcher=is_unwatched and is_whole_job and returns_0_without_ranks(launched_by, os.environ),
         supervisor=None if site.attempt is None else site.attempt.supervisor(),
         etcd=_etcd_part(config, site),
         several_machines=site.machine_count > 1,

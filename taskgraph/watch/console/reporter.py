@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -21,8 +20,9 @@ from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
 from taskgraph.record.model import Event, Record
 from taskgraph.record.words import MOST, counted, duration, printable, several
-from taskgraph.system.launcher import Launched, launchers, survives, terminal
+from taskgraph.system.launcher import Launched, launchers, terminal
 from taskgraph.system.processes import Process
+from taskgraph.system.waiter.fork import outlives_ranks
 from taskgraph.watch.console.closing import cost_of_relaunch, long_boundary, summary
 from taskgraph.watch.console.progress import Progress
 from taskgraph.watch.timeline import Recovered, moved
@@ -188,7 +188,7 @@ class Reporter:
 
     def recovered(self, recovered: Recovered) -> None:
         """Print what was lost and where the job resumes."""
-        warning = "" if survives(os.environ) else "; with these launcher flags the launcher may end the job now"
+        warning = "" if outlives_ranks() else "; with these launcher flags the launcher may end the job now"
         self._print(recovery(recovered, self.position(recovered.decision.boundary)) + warning)
         if slower := slowdown(recovered, is_supervised=self._config.supervised is not None):
             self._print(slower)

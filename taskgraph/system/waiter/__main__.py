@@ -1,0 +1,15 @@
+"""The program of a waiter: ``python -I -S .../taskgraph/system/waiter/__main__.py RANK_PID LAUNCHER_PID STAGE PMIX``.
+
+As a keeper does, it replaces the package's own ``__init__`` with an empty module, and so imports no NumPy.
+"""
+
+import os
+import sys
+from types import ModuleType
+
+if __name__ == "__main__":
+    package = sys.modules["taskgraph"] = ModuleType("taskgraph")
+    package.__path__ = [os.path.realpath(__file__).rsplit(os.sep, 3)[0]]
+    from taskgraph.system.waiter.wait import wait_for_rank
+
+    wait_for_rank(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), sys.argv[4])

@@ -1,0 +1,60 @@
+"""Speak to the launcher in the name of a rank that has ended, through the launcher's own PMIx library."""
+
+from __future__ import annotations
+
+import ctypes
+
+# These are fixed by the PMIx standard.
+_BOOL, _PROC = 1, 22
+_PROC_ABORTED = -7
+_RANGE_SESSION = 4
+_OPERATION_SUCCEEDED = -157
+_PROC_BYTES = 260
+_ENOUGH_BYTES = 4096  # for one pmix_info_t or pmix_pdata_t, which are empty if all their bytes are 0
+
+
+class PmixClient:
+    """A connection to the launcher. A rank counts as finalized once it is closed.
+
+    Parameters
+    ----------
+    library
+        The path of ``libpmix``.
+
+    Raises
+    ------
+    OSError
+        Here and in all methods: the library cannot be loaded, or a call has failed.
+    """
+
+    def __init__(self, library: str) -> None:
+        self._library = ctypes.CDLL(library)
+        self._rank = ctypes.create_string_buffer(_PROC_BYTES)
+        self._call("PMIx_Init", self._rank, None, ctypes.c_size_t(0))
+
+    def announce_death(self) -> None:
+        """Tell the MPI of all other ranks that this one has died, as a launcher with ULFM does."""
+        info = self._info("pmix.evproc", self._rank, _PROC)
+        self._call("PMIx_Notify_event", _PROC_ABORTED, self._rank, _RANGE_SESSION, info, ctypes.c_size_t(1), None, None)
+
+    def publish(self, key: str) -> None:
+        """Leave a key with the launcher until the job ends."""
+        self._call("PMIx_Publish", self._info(key, ctypes.byref(ctypes.c_bool(True)), _BOOL), ctypes.c_size_t(1))
+
+    def is_published(self, key: str) -> bool:
+        """Return whether any rank has left a key."""
+        wanted = ctypes.create_string_buffer(bytes(_PROC_BYTES) + key.encode(), _ENOUGH_BYTES)
+        return not self._library.PMIx_Lookup(wanted, ctypes.c_size_t(1), None, ctypes.c_size_t(0))
+
+    def close(self) -> None:
+        """End the connection."""
+        self._call("PMIx_Finalize", None, ctypes.c_size_t(0))
+
+    def _info(self, key: str, value: object, kind: int) -> ctypes.Array[ctypes.c_char]:
+        info = ctypes.create_string_buffer(_ENOUGH_BYTES)
+        self._call("PMIx_Info_load", info, key.encode(), value, kind)
+        return info
+
+    def _call(self, function: str, *arguments: object) -> None:
+        if (status := getattr(self._library, function)(*arguments)) not in (0, _OPERATION_SUCCEEDED):
+            raise OSError(f"{function} has returned {status}")

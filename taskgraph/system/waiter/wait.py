@@ -1,0 +1,109 @@
+"""The life of a waiter: it passes signals on, waits for its rank, and ends so that the launcher does the right thing.
+
+A waiter cannot know whether the job will survive the death of its rank. It need not: if the job fails, the other ranks
+exit with a failure. Only if none is left does the launcher depend on a waiter. So each waiter publishes the death of
+its rank and then looks for those of all others. The last one to publish finds them all.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+from contextlib import closing, suppress
+from typing import NoReturn
+
+from taskgraph.notices import say
+from taskgraph.system.processes import Process, all_processes, ancestors, kill, name
+from taskgraph.system.waiter.pmix import PmixClient
+from taskgraph.system.waiter.stage import Stage
+
+_ANSWER_S = 30
+"""How long the launcher may take to answer, in seconds. After that the waiter dies, which ends the job."""
+
+
+def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoReturn:
+    """Wait for the rank, and end this process. All signals are blocked, and the launcher's death sends SIGCHLD.
+
+    Parameters
+    ----------
+    pid, launcher
+        The child and the parent of this process.
+    stage_file
+        The descriptor of a file with the `Stage` of the rank.
+    library
+        The path of the launcher's ``libpmix``.
+    """
+    _close_files(but=stage_file)
+    status, is_job_ended = _wait(pid, launcher)
+    stage = Stage(os.pread(stage_file, 1, 0)[0])
+    if status or stage is Stage.IN_JOB:
+        _kill_orphans()
+    if is_job_ended or stage is Stage.OUTSIDE or (stage is Stage.WITHOUT_MPI and status):
+        _end_with(status)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(_ANSWER_S)
+    try:
+        with closing(PmixClient(library)) as client:
+            is_lost = stage is Stage.IN_JOB and _report_death(client)
+    except (OSError, AttributeError) as error:
+        say(f"the job ends with a rank whose waiter cannot reach mpirun ({error}): start it with --with-ft ulfm")
+        _end_with(status or 1)
+    if is_lost and status <= 0:  # else the ranks were told to exit with the status of their job
+        how = f"killed by signal {-status} ({signal.strsignal(-status)})" if status else "exited with status 0"
+        say(f"the job is lost: all its ranks have died, the last one: {how}")
+    _end_with(max(status, 1) if is_lost else 0)
+
+
+def _close_files(but: int) -> None:
+    """Close what the rank shares with this process, so that the other end of a pipe sees when the rank closes it."""
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor > 2 and descriptor != but:
+            with suppress(OSError):  # that of the listing
+                os.close(descriptor)
+
+
+def _wait(pid: int, launcher: int) -> tuple[int, bool]:
+    """Return the rank's status, which is negative for a signal, and whether the launcher is ending the job."""
+    # The rank must not get a signal twice. The launcher signals the whole process group, and Slurm all processes.
+    of_slurm = [process.pid for process in ancestors(Process.current()) if name(process) == "slurmstepd"]
+    reach_the_rank = {pid, launcher, *of_slurm}
+    is_job_ended = False
+    while os.getppid() == launcher:
+        ended, status = os.waitpid(pid, os.WNOHANG)
+        if ended:
+            return os.waitstatus_to_exitcode(status), is_job_ended or signal.SIGTERM in signal.sigpending()
+        received = signal.sigwaitinfo(signal.valid_signals())
+        is_job_ended |= received.si_signo == signal.SIGTERM and received.si_pid == launcher
+        if received.si_signo != signal.SIGCHLD and received.si_pid not in reach_the_rank:
+            os.kill(pid, received.si_signo)
+    return -signal.SIGKILL, True  # the kernel kills the rank when this process ends
+
+
+def _kill_orphans() -> None:
+    """Kill the other members of this process group. The launcher would wait until they have closed their output."""
+    for process in all_processes():
+        with suppress(OSError):  # it has ended, or belongs to another user
+            if process.pid != os.getpid() == os.getpgid(process.pid):
+                kill(process)
+
+
+def _report_death(client: PmixClient) -> bool:
+    """Tell all others that the rank has died. Return True if no rank is left."""
+    client.announce_death()
+    client.publish(f"taskgraph.dead.{os.environ['OMPI_COMM_WORLD_RANK']}")
+    ranks = range(int(os.environ["OMPI_COMM_WORLD_SIZE"]))
+    return all(client.is_published(f"taskgraph.dead.{rank}") for rank in ranks)
+
+
+def _end_with(status: int) -> NoReturn:
+    """Exit with a status, or die of the signal that a negative one stands for."""
+    if status < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # it would replace the core file of the rank
+        with suppress(OSError):  # SIGKILL has no other action
+            signal.signal(-status, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-status])
+        os.kill(os.getpid(), -status)
+    os._exit(status & 0xFF)

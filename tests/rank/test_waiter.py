@@ -1,0 +1,202 @@
+"""Under plain ``mpirun`` a graph survives the death of a rank, and every other end is what it is without a waiter."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from taskgraph.config import Config
+from taskgraph.errors import UsageError
+from taskgraph.system.network import Device
+from taskgraph.system.processes import read_stat
+from taskgraph.system.waiter import obstacles
+from taskgraph.testing import mpirun as launch
+from taskgraph.testing.chaos import check_command
+
+PROGRAM = Path(__file__).parents[1] / "programs" / "waited.py"
+SUM = "sum 1024\n"
+WARNING = "this job ends when one of its ranks dies"
+TCP = ["--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo"]
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("death", "flags"),
+    [
+        ("die()", []),
+        ("die()", TCP),
+        ("os._exit(3)", []),
+        ("import subprocess; subprocess.Popen(['sleep', '100']); die()", []),
+    ],
+    ids=["killed", "over TCP", "exits", "with a child"],
+)
+def test_a_death_is_survived_and_the_next_job_runs_on_the_ranks_that_are_left(mpirun, death, flags):
+    done = mpirun.run(PROGRAM, ranks=3, args=["epoch", death, "jobs", 2], flags=flags)
+    assert (done.status, done.stdout) == (0, 2 * SUM), done
+    assert "rank 1 on host" in done.stderr and WARNING not in done.stderr and "may end" not in done.stderr, done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("faults", ["kill rank=0 epoch=3", "kill rank=0 epoch=3; kill rank=2 epoch=6"])
+def test_the_first_rank_and_all_but_one_may_die(mpirun, faults):
+    done = mpirun.run(PROGRAM, ranks=3, env={"TASKGRAPH_FAULTS": faults})
+    assert (done.status, done.stdout) == (0, SUM), done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("args", "faults", "status"),
+    [
+        (["before", "die()"], "", 137),
+        (["before", "sys.exit(3)"], "", 3),
+        (["after", "die()"], "", 137),
+        (["after", "die()"], "kill rank=2 epoch=3", 137),
+        (["after", "sys.exit(3)"], "kill rank=2 epoch=3", 3),
+        (["epoch", "1 / 0"], "kill rank=2 epoch=3", 1),
+    ],
+)
+def test_a_failure_outside_the_job_or_of_the_program_is_that_of_mpirun(mpirun, args, faults, status):
+    done = mpirun.run(PROGRAM, ranks=3, args=args, env={"TASKGRAPH_FAULTS": faults})
+    assert done.status == status, done
+
+
+@pytest.mark.soak
+def test_a_death_that_takes_the_only_snapshots_is_a_failure(mpirun):
+    done = mpirun.run(
+        PROGRAM, ranks=3, env={"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill-host rank=1 epoch=3"}
+    )
+    assert done.status == 1 and not done.stdout and "task 1" in done.stderr, done
+
+
+def test_the_death_of_all_ranks_is_a_failure(mpirun):
+    job = mpirun.start(PROGRAM, ranks=3, args=["epoch", "hang()"])
+    job.wait_for_line("hangs")
+    for pid in job.ranks().values():
+        os.kill(pid, signal.SIGKILL)
+    done = job.finish()
+    assert done.status == 1 and "the job is lost: all its ranks have died" in done.stderr, done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("moment", ["before", "epoch"])
+@pytest.mark.parametrize("victim", ["waiter", "launcher", "interrupt"])
+def test_no_rank_outlives_its_waiter_or_its_launcher(mpirun, moment, victim):
+    job = mpirun.start(PROGRAM, ranks=3, args=[moment, "hang()"])
+    job.wait_for_line("hangs")
+    if victim == "waiter":
+        os.kill(read_stat(job.ranks()[1]).parent, signal.SIGKILL)
+    else:
+        job.kill(signal.SIGKILL if victim == "launcher" else signal.SIGINT)
+    assert job.wait(30)
+    if (victim, moment) == ("launcher", "before"):  # nobody is there to remove the files of the launcher
+        assert not [left for left in job.settle(3) if left.startswith("process")]
+        job.end()
+    else:
+        assert job.finish().status
+
+
+COUNTS_SIGNALS = """
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2, signal.SIGRTMIN])
+print("ready", flush=True)
+print("from", signal.sigwaitinfo([signal.SIGUSR2]).si_pid, flush=True)
+signal.sigwaitinfo([signal.SIGRTMIN])
+print("pending", len(signal.sigpending()), flush=True)
+"""
+
+
+@pytest.mark.soak
+def test_a_signal_to_the_launcher_or_to_the_waiter_reaches_the_rank_once(mpirun):
+    ignore = "signal.signal(signal.SIGUSR2, signal.SIG_IGN); print('deaf', flush=True)"
+    job = mpirun.start(PROGRAM, ranks=2, args=["before", COUNTS_SIGNALS, "first", ignore])
+    job.wait_for_line("ready")
+    job.wait_for_line("deaf")
+    waiter = read_stat(job.ranks()[1]).parent
+    assert "waiter" in Path(f"/proc/{waiter}/cmdline").read_text()
+    job.kill(signal.SIGUSR2)
+    job.wait_for_line(f"from {job.pid}")
+    os.kill(waiter, signal.SIGRTMIN)
+    done = job.finish()
+    assert done.status == 0 and "pending 0" in done.stdout, done
+
+
+@pytest.mark.soak
+def test_the_rank_has_the_input_the_output_and_the_random_numbers_of_its_process(tmp_path):
+    early = "import random; random.seed(1); print('early', end=' ')"
+    args = ["import", early, "before", "print(random.random())", "first", "print(input())"]
+    command = launch.command(2, [str(PROGRAM), *args])
+    environ = launch.environment(os.environ, tmp_path)
+    done = subprocess.run(command, env=environ, input="typed\n", capture_output=True, text=True, timeout=60)
+    assert sorted(done.stdout.splitlines()) == ["early 0.13436424411240122", SUM.strip(), "typed"], done
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.soak
+def test_the_idle_threads_of_numpy_are_no_obstacle(mpirun):
+    args = ["import", "np.ones((300, 300)) @ np.ones((300, 300))", "epoch", "die()"]
+    done = mpirun.run(PROGRAM, ranks=2, args=args, env={"OMP_NUM_THREADS": "2"})
+    assert (done.status, done.stdout) == (0, SUM), done
+
+
+NATIVE_THREAD = "import ctypes as c; l = c.CDLL(None); l.pthread_create(c.byref(c.c_ulong()), None, l.pause, None)"
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        (NATIVE_THREAD, "a thread was started"),
+        ("import threading; threading.Thread(target=time.sleep, args=[60], daemon=True).start()", "a thread was"),
+        ("signal.alarm(100)", "a timer was set"),
+        ("import subprocess; child = subprocess.Popen(['true'])", "a process was started"),
+        ("import fcntl; fcntl.lockf(file := open(np.__file__), fcntl.LOCK_SH)", "a file was locked"),
+        ("os.fork() and os._exit(os.waitstatus_to_exitcode(os.wait()[1]))", "another program stands between"),
+        ("from mpi4py import MPI", "MPI was started"),
+    ],
+    ids=["native thread", "thread", "timer", "process", "lock", "wrapper", "MPI"],
+)
+def test_if_one_rank_cannot_fork_the_job_runs_and_says_why_it_is_mortal(mpirun, code, reason):
+    done = mpirun.run(PROGRAM, ranks=2, args=["import", code])
+    assert (done.status, done.stdout) == (0, SUM), done
+    assert done.stderr.count(f"{WARNING}, because {reason}") == 1, done
+
+
+@pytest.mark.soak
+def test_the_option_turns_it_off(mpirun):
+    done = mpirun.run(PROGRAM, ranks=2, args=["epoch", "die()"], env={"TASKGRAPH_WAITER": "0"})
+    assert done.status == 137 and f"{WARNING}, because TASKGRAPH_WAITER is off" in done.stderr, done
+
+
+def test_the_option_is_refused_as_an_argument():
+    with pytest.raises(UsageError, match="set TASKGRAPH_WAITER"):
+        Config.from_env({}, name="late", num_tasks=1, waiter=0)
+
+
+ONE_HOST = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
+
+
+@pytest.mark.parametrize(
+    ("source", "environ", "reason"),
+    [
+        ("tg.Job", {}, None),
+        ("tg.Job, tg.steps", {}, "does not show that it is a graph"),
+        ("tg.run", {}, "does not show that it is a graph"),
+        ("", {}, "does not show that it is a graph"),
+        ("tg.Job", {"OMPI_NUM_APP_CTX": "2"}, "several programs"),
+        ("tg.Job", {"OMPI_MCA_pml": "ucx"}, "ULFM does not work with pml ucx"),
+        ("tg.Job", {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "TCP in place of Omni-Path"),
+    ],
+)
+def test_ulfm_is_turned_on_only_for_a_graph_that_loses_no_network(tmp_path, monkeypatch, source, environ, reason):
+    monkeypatch.setattr(obstacles, "fast_devices", lambda: [Device("hfi1_0", "Omni-Path")])
+    (driver := tmp_path / "driver.py").write_text(f"import taskgraph as tg\n{source}\n")
+    found = obstacles.obstacle_to_ulfm(ONE_HOST | environ, ["python", str(driver)])
+    assert found is None if reason is None else reason in found.reason
+
+
+def test_chaos_takes_the_plain_command_of_a_graph():
+    check_command(["mpirun", "-n", "2", sys.executable, str(PROGRAM)])
