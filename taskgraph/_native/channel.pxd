@@ -103,6 +103,7 @@ cdef class EpochRunner:
     cdef uint64_t mask          # size of `places`, a power of two, minus 1
     cdef dict early             # (key, epoch) -> value
     cdef public Recipient recipient     # gets the values for tasks, not channels
+    cdef public dict spent_ns   # by task, the time of its processors; None: they are not timed
     cdef list lent              # arrays that are read-only until the epoch ends
     cdef object hook            # `taskgraph.trace.hook` at the start of the epoch
     cdef int64_t calling        # the task whose code runs outside a processor; -1: none

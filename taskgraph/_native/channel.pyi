@@ -132,6 +132,8 @@ class EpochRunner:
 
     recipient: Recipient
     """Gets the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
+    spent_ns: dict[TaskId, int] | None
+    """The time of each processor is added to the entry of its task. None: processors are not timed."""
 
     def __init__(self, codec: _Copies, transport: Pump | None = None) -> None: ...
     def mark_in(self, words: memoryview) -> None: ...

@@ -13,7 +13,7 @@ from libc.stdlib cimport calloc, free, realloc
 cimport numpy as cnp
 from numpy cimport ndarray
 
-from taskgraph._native.clock cimport since_1970_ns
+from taskgraph._native.clock cimport now_ns, since_1970_ns
 from taskgraph._native.message cimport PIECEWISE_BYTES, copied, is_unreferenced, is_plain
 
 import os
@@ -695,6 +695,7 @@ cdef class EpochRunner:
     cdef int fire(self, Processor processor) except -1:
         cdef InboundChannel inbound
         cdef OutboundChannel outbound
+        cdef int64_t began_ns = 0 if self.spent_ns is None else now_ns()
         self.running = processor
         self.mark.working = processor.task + 1
         try:
@@ -705,6 +706,8 @@ cdef class EpochRunner:
                 self.hook("compute.end", None)
         finally:
             self.mark.working = 0
+        if self.spent_ns is not None:
+            self.spent_ns[processor.task] = now_ns() - began_ns + <int64_t>self.spent_ns.get(processor.task, 0)
         if self.mistake is not None:        # user code has caught the exception
             raise self.mistake
         if self.forks != forks:
