@@ -1,8 +1,7 @@
 """Train a PyTorch network with dropout and momentum on handwritten digits, as a graph of data-parallel tasks.
 
-Each task has a part of the images and a copy of the network. In each epoch the gradients are summed up a tree, their
-mean comes down again, and every task takes the same step. The result has the same bits on any number of processes, and
-after a failure.
+Each task has a part of the images and a copy of the network. In each epoch an all-reduce sums the gradients, and
+every task takes the same step. The result has the same bits on any number of processes, and after a failure.
 
     python examples/dropout.py
     TASKGRAPH_FAULTS="kill rank=1 epoch=100" mpirun -n 4 python examples/dropout.py
@@ -26,7 +25,6 @@ images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tens
 
 class Learner(tg.Task):
     def init(self, framework):
-        self.root = framework.task_id == 0
         part = slice(HELD_OUT + framework.task_id, None, TASKS)
         self.images, self.labels = images[part], labels[part]
         torch.manual_seed(0)  # all tasks start with the same weights
@@ -35,50 +33,36 @@ class Learner(tg.Task):
         self.model, self.optimizer = framework.protect("net", (model, optimizer))
 
     def set_epoch(self, ctx, epoch):
-        up, down = ctx.neighbors("parents"), ctx.neighbors("children")
-        ctx.compose(self.differentiate)
-        ctx.compose(self.add, ins=ctx.inbound(down, "sum"), outs=ctx.outbound(up, "sum"))
-        ctx.compose(self.descend, ins=ctx.inbound(up, "mean"), outs=ctx.outbound(down, "mean"))
+        gradients = ctx.allreduce("gradients")
+        ctx.compose(self.differentiate, outs=gradients)
+        ctx.compose(self.descend, ins=gradients)
 
     def differentiate(self, ins, outs):
         batch = torch.randint(len(self.labels), (BATCH,))
         loss = nn.functional.cross_entropy(self.model(self.images[batch]), self.labels[batch])
-        gradients = torch.autograd.grad(loss, list(self.model.parameters()))
-        self.gradient = nn.utils.parameters_to_vector(gradients).numpy()  # used only within the epoch
-
-    def add(self, ins, outs):
-        self.gradient += sum(channel.get() for channel in ins)
-        for channel in outs:
-            channel.put(self.gradient)
+        outs[0].put(torch.autograd.grad(loss, list(self.model.parameters())))
 
     def descend(self, ins, outs):
-        mean = self.gradient / TASKS if self.root else ins[0].get()
-        for channel in outs:
-            channel.put(mean)
-        parameters = list(self.model.parameters())
-        pieces = torch.from_numpy(mean).split([parameter.numel() for parameter in parameters])
-        for parameter, piece in zip(parameters, pieces, strict=True):
-            parameter.grad = piece.view_as(parameter)
+        for parameter, gradient in zip(self.model.parameters(), ins[0].get(), strict=True):
+            parameter.grad = gradient / TASKS
         self.optimizer.step()
         self.optimizer.zero_grad()
 
     def exit(self):
-        if not self.root:
-            return
-        self.model.eval()
-        accuracy = (self.model(images[:HELD_OUT]).argmax(dim=1) == labels[:HELD_OUT]).float().mean().item()
-        weights = nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
-        print(f"dropout: test accuracy {accuracy:.3f}, checksum {zlib.crc32(weights.tobytes()):08x}")
-        if accuracy < 0.9:
-            sys.exit(1)
+        return self.model
 
 
-def main():
-    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1, random_streams=True, strict=True)
-    job.set_task_builder(lambda task_id: Learner())
-    job.add_topology(tg.topology.Tree(fanout=2))
-    return job.start()
+def check(model):
+    accuracy = (model.eval()(images[:HELD_OUT]).argmax(dim=1) == labels[:HELD_OUT]).float().mean().item()
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+    print(f"dropout: test accuracy {accuracy:.3f}, checksum {zlib.crc32(weights.tobytes()):08x}")
+    assert accuracy >= 0.9
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1, random_streams=True, strict=True)
+    job.set_task_builder(lambda task_id: Learner())
+    status = job.start()
+    if job.is_main:
+        check(job.results[0])
+    sys.exit(status)

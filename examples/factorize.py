@@ -7,15 +7,14 @@ Task (i, j) has the block X[i, j], and a copy of the two slices W[i] and H[j] th
     W[1]   task 2   task 3
     W[2]   task 4   task 5      and then the same for H, with rows and columns exchanged
 
-So an epoch has one exchange along the rows of the grid, and one along its columns. The last epoch has another graph,
-which collects the factors. They are compared with those of scikit-learn.
+So an epoch has one all-reduce along each row of the grid, and one along each column. The factors are compared with
+those of scikit-learn.
 
     mpirun -n 4 python examples/factorize.py
 """
 
 import sys
 import zlib
-from functools import partial
 
 import numpy as np
 from sklearn.datasets import load_digits
@@ -32,49 +31,37 @@ W0, H0 = (np.random.default_rng(length).random((length, RANK)) for length in X.s
 
 class Block(tg.Task):
     def init(self, framework):
-        self.id = framework.task_id
-        i, j = divmod(self.id, COLUMNS)
+        i, j = divmod(framework.task_id, COLUMNS)
+        self.row, self.column = GRID[i, :], GRID[:, j]
         self.x = np.array_split(np.array_split(X, ROWS)[i], COLUMNS, axis=1)[j]  # never changes: not protected
         self.w = framework.protect("w", np.array_split(W0, ROWS)[i])
         self.h = framework.protect("h", np.array_split(H0, COLUMNS)[j])
 
     def set_epoch(self, ctx, epoch):
-        if epoch < UPDATES:
-            compose_update(ctx, ctx.neighbors("row"), "w", self.x, self.w, self.h)
-            compose_update(ctx, ctx.neighbors("column"), "h", self.x.T, self.h, self.w)
-            return
-        ctx.compose(self.hand_in, outs=ctx.outbound(0, "factors"))
-        if self.id == 0:
-            ctx.compose(partial(collect, ctx), ins=ctx.inbound(range(GRID.size), "factors"))
+        compose_update(ctx, ctx.allreduce("w", among=self.row), self.x, self.w, self.h)
+        compose_update(ctx, ctx.allreduce("h", among=self.column), self.x.T, self.h, self.w)
 
-    def hand_in(self, ins, outs):
-        outs[0].put((self.w, self.h))
+    def exit(self):
+        return self.w, self.h
 
 
-def compose_update(ctx, peers, tag, x, factor, other):
-    """Update a factor, together with the tasks that have a copy of it. `peers` includes this task."""
+def compose_update(ctx, terms, x, factor, other):
+    """Update a factor, together with the tasks that have a copy of it. All of them get the same sums."""
 
     def share(ins, outs):
-        terms = np.vstack([x @ other, other.T @ other])
-        for channel in outs:
-            channel.put(terms)
+        outs[0].put((x @ other, other.T @ other))
 
     def update(ins, outs):
-        # Each peer adds the same terms in the same order, so the copies of the factor keep the same bits.
-        numerator, gram = np.split(sum(channel.get() for channel in ins), [len(factor)])
+        numerator, gram = ins[0].get()
         factor[:] *= numerator / np.maximum(factor @ gram, 1e-300)  # a pixel that is always blank gives 0 / 0
 
-    ctx.compose(share, outs=ctx.outbound(peers, tag))
-    ctx.compose(update, ins=ctx.inbound(peers, tag))
+    ctx.compose(share, outs=terms)
+    ctx.compose(update, ins=terms)
 
 
-def collect(ctx, ins, outs):
-    w = np.vstack([ins[task].get()[0] for task in GRID[:, 0]])
-    h = np.vstack([ins[task].get()[1] for task in GRID[0, :]])
-    ctx.on_commit(check, w, h)  # once, also if a failure makes this epoch run again
-
-
-def check(w, h):
+def check(factors):
+    w = np.vstack([factors[task][0] for task in GRID[:, 0]])
+    h = np.vstack([factors[task][1] for task in GRID[0, :]])
     theirs = NMF(RANK, init="custom", solver="mu", max_iter=UPDATES, tol=0)
     np.testing.assert_allclose(w, theirs.fit_transform(X, W=W0.copy(), H=H0.T.copy()), atol=1e-9)
     np.testing.assert_allclose(h.T, theirs.components_, atol=1e-9)
@@ -84,8 +71,9 @@ def check(w, h):
 
 
 if __name__ == "__main__":
-    job = tg.Job("factorize", num_tasks=GRID.size, backups=1, epochs=UPDATES + 1)
+    job = tg.Job("factorize", num_tasks=GRID.size, backups=1, epochs=UPDATES)
     job.set_task_builder(lambda task_id: Block())
-    job.add_linkage("row", lambda task_id, num_tasks, epoch: GRID[task_id // COLUMNS, :].tolist())
-    job.add_linkage("column", lambda task_id, num_tasks, epoch: GRID[:, task_id % COLUMNS].tolist())
-    sys.exit(job.start())
+    status = job.start()
+    if job.is_main:
+        check(job.results)
+    sys.exit(status)

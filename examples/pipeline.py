@@ -8,7 +8,7 @@ in which it composes them, so that order is the schedule: a layer fills the pipe
 forward and one backward pass. It thus holds the activations of only a few micro-batches. They end with the epoch, so
 only the weights are protected.
 
-The last epoch collects the weights. They are compared with those that scikit-learn learns from the same batches.
+The weights are compared with those that scikit-learn learns from the same batches.
 
     mpirun -n 4 python examples/pipeline.py
 """
@@ -46,9 +46,8 @@ def first_weights(layer):
 
 class Data(tg.Task):
     def set_epoch(self, ctx, epoch):
-        if epoch < BATCHES:
-            for k, rows in enumerate(np.split(rows_of(epoch), MICRO_BATCHES)):
-                ctx.compose(partial(self.feed, rows), outs=ctx.outbound([LAYERS[0], LOSS], k))
+        for k, rows in enumerate(np.split(rows_of(epoch), MICRO_BATCHES)):
+            ctx.compose(partial(self.feed, rows), outs=ctx.outbound([LAYERS[0], LOSS], k))
 
     def feed(self, rows, ins, outs):
         outs[0].put(IMAGES[rows])
@@ -62,9 +61,6 @@ class Layer(tg.Task):
 
     def set_epoch(self, ctx, epoch):
         before, after = self.id - 1, self.id + 1
-        if epoch == BATCHES:
-            ctx.compose(lambda ins, outs: outs[0].put(self.w), outs=ctx.outbound(LOSS, "w"))
-            return
         self.in_flight: deque[tuple[np.ndarray, np.ndarray]] = deque()
         self.gradient = np.zeros_like(self.w)
         ahead = LAYERS[-1] - self.id  # a gradient comes back after so many further forward passes
@@ -93,12 +89,12 @@ class Layer(tg.Task):
     def descend(self, ins, outs):
         self.w -= RATE * self.gradient
 
+    def exit(self):
+        return self.w
+
 
 class Loss(tg.Task):
     def set_epoch(self, ctx, epoch):
-        if epoch == BATCHES:
-            ctx.compose(partial(self.collect, ctx), ins=ctx.inbound(LAYERS, "w"))
-            return
         for k in range(MICRO_BATCHES):
             ctx.compose(self.differentiate, ins=ctx.inbound([LAYERS[-1], DATA], k), outs=ctx.outbound(LAYERS[-1], k))
 
@@ -106,9 +102,6 @@ class Loss(tg.Task):
         """Send the gradient of the mean cross-entropy of the batch."""
         logits, labels = (channel.get() for channel in ins)
         outs[0].put((softmax(logits, axis=1) - np.eye(WIDTHS[-1])[labels]) / BATCH)
-
-    def collect(self, ctx, ins, outs):
-        ctx.on_commit(check, [channel.get() for channel in ins])  # once, also if a failure makes this epoch run again
 
 
 def check(weights):
@@ -126,6 +119,9 @@ def check(weights):
 
 
 if __name__ == "__main__":
-    job = tg.Job("pipeline", num_tasks=LOSS + 1, backups=1, epochs=BATCHES + 1)
+    job = tg.Job("pipeline", num_tasks=LOSS + 1, backups=1, epochs=BATCHES)
     job.set_task_builder(lambda task_id: {DATA: Data, LOSS: Loss}.get(task_id, Layer)())
-    sys.exit(job.start())
+    status = job.start()
+    if job.is_main:
+        check([job.results[layer] for layer in LAYERS])
+    sys.exit(status)

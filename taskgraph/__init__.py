@@ -27,11 +27,13 @@ if TYPE_CHECKING:
     from taskgraph.state.register import Marker, register, register_global, scratch
     from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
     from taskgraph.tasks.channel import InboundChannel, OutboundChannel
+    from taskgraph.tasks.collective import CollectiveChannel
     from taskgraph.tasks.context import Context
     from taskgraph.tasks.framework import Framework
     from taskgraph.tasks.task import Task
 
 __all__ = [
+    "CollectiveChannel",
     "Comm",
     "Context",
     "CoordinatorError",
@@ -71,6 +73,7 @@ _LOADED_AT_ONCE = {
     "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
     "taskgraph.graph.topology": ("topology",),
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
+    "taskgraph.tasks.collective": ("CollectiveChannel",),
     "taskgraph.tasks.context": ("Context",),
     "taskgraph.tasks.framework": ("Framework",),
     "taskgraph.tasks.task": ("Task",),

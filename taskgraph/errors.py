@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from taskgraph.ids import ChannelId, Epoch, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId
 
 
 class TaskgraphError(Exception):
@@ -52,7 +52,7 @@ class GraphError(UsageError):
         *,
         task: TaskId | None = None,
         epoch: Epoch | None = None,
-        channel: ChannelId | None = None,
+        channel: ChannelId | CollectiveId | None = None,
     ) -> None:
         super().__init__(message)
         self.task = task

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
@@ -33,6 +34,51 @@ class ChannelId(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.source} -> {self.destination} {self.tag!r}"
+
+
+class CollectiveId(NamedTuple):
+    """A collective channel. All tasks that take part compose the same one.
+
+    Attributes
+    ----------
+    kind
+        ``"reduce"``, ``"allreduce"``, ``"broadcast"``, ``"gather"`` or ``"allgather"``.
+    group
+        Its tasks, ascending: a range if they have no gap.
+    root
+        The one task that gives the value, or gets the result; None if all do. It need not belong to the group.
+    op
+        The name of the operation; empty if there is none.
+    """
+
+    kind: str
+    tag: Tag
+    group: Sequence[TaskId]
+    root: TaskId | None = None
+    op: str = ""
+
+    @property
+    def sources(self) -> Sequence[TaskId]:
+        """The tasks that give a value."""
+        return (self.root,) if self.root is not None and self.kind == "broadcast" else self.group
+
+    @property
+    def receivers(self) -> Sequence[TaskId]:
+        """The tasks that get the result."""
+        return self.group if self.root is None or self.kind == "broadcast" else (self.root,)
+
+    def __str__(self) -> str:
+        root = "" if self.root is None else f", root {self.root}"
+        return f"{self.kind} {self.tag!r} ({self.op and f'{self.op}, '}{tasks_as_text(self.group)}{root})"
+
+
+def tasks_as_text(tasks: Sequence[TaskId]) -> str:
+    """Name some tasks, which are ascending, in a few words."""
+    if len(tasks) == 1:
+        return f"task {tasks[0]}"
+    if tasks[-1] - tasks[0] + 1 == len(tasks):
+        return f"tasks {tasks[0]} to {tasks[-1]}"
+    return f"tasks {', '.join(map(str, tasks if len(tasks) <= 8 else (*tasks[:6], '...', tasks[-1])))}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ point                       reached
 ``state``                   the same, or a loop has ended; the subject is the loop
 ``compute.begin``           a processor is about to run, or a step of a loop program; then the subject is ``"step"``
 ``compute.end``             the code of a processor has returned
-``send.put``                a value for another rank was put
+``send.put``                a value for another rank was put, or a part of a collective was sent
 ``send.middle``             the header of a large value was sent, the payload was not
 ``send.pending``            all processors have run, large values may still be in transit
 ``snapshot.middle``         a slot is filled, but not marked as complete

@@ -22,7 +22,8 @@ EXAMPLES = ROOT / "examples"
 PROGRAMS = ROOT / "tests" / "programs"
 
 LOOPS = ["als", "digits", "heat", "kmeans", "wordcount"]
-GRAPHS = ["factorize", "pipeline"]
+GRAPHS = ["factorize", "pipeline", "logistic", "embeddings", "pagerank"]
+GRAPHS_WITH_TWINS = ["logistic", "pagerank"]
 
 
 def in_one_process(script: Path, *arguments: object) -> str:
@@ -56,6 +57,18 @@ def test_every_example_is_run_here():
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_is_no_longer_than_its_twin_in_mpi4py(name):
     assert lines(EXAMPLES / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")
+
+
+@pytest.mark.parametrize("name", GRAPHS_WITH_TWINS)
+def test_a_graph_is_not_much_longer_than_its_twin_in_mpi4py(name):
+    assert lines(EXAMPLES / f"{name}.py") <= 1.8 * lines(EXAMPLES / "mpi4py" / f"{name}.py")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", GRAPHS_WITH_TWINS)
+def test_a_graph_finds_the_same_as_its_twin_in_mpi4py(name):
+    found, _, _ = in_one_process(EXAMPLES / f"{name}.py").partition("; checksum")
+    assert under_mpirun(EXAMPLES / "mpi4py" / f"{name}.py", ranks=2).startswith(f"{found}; checksum")
 
 
 @pytest.mark.soak_except(2)
@@ -108,13 +121,13 @@ def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
     return done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak_except(0, 4)
 @pytest.mark.parametrize("name", GRAPHS)
-def test_a_graph_agrees_with_scikit_learn_and_has_the_same_bits_after_the_loss_of_a_host(mpirun, name):
+def test_a_graph_agrees_with_its_reference_and_has_the_same_bits_after_the_loss_of_a_host(mpirun, name):
     script = EXAMPLES / f"{name}.py"
     undisturbed = in_one_process(script)
     assert re.fullmatch(rf"{name}: .+ checksum [0-9a-f]{{8}}\n", undisturbed)
-    assert killed(mpirun, script, "kill-host host=0 epoch=100 phase=send", ranks_per_host="2").stdout == undisturbed
+    assert killed(mpirun, script, "kill-host host=0 epoch=10 phase=send", ranks_per_host="2").stdout == undisturbed
 
 
 def test_the_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, monkeypatch):

@@ -121,7 +121,7 @@ class Node(Fragment):
         self.w = framework.protect("w", np.ones(2))
     def set_epoch(self, ctx, epoch):
         super().set_epoch(ctx, epoch)
-        ctx.compose(self.reduce)
+        ctx.compose(self.descend)
 job = tg.Job("effects", num_tasks=1, epochs=3)
 job.set_task_builder(lambda task_id: Node())
 assert job.start() == 0

@@ -16,6 +16,8 @@ cdef class Pump:
     cpdef int drain(self) except -1
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1
     cpdef int send_copy(self, int peer, list frames) except -1
+    cdef int leave(self) except -1
+    cdef void enter(self) noexcept
 
 cdef class Recipient:
     """Receives the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
@@ -28,6 +30,7 @@ cdef enum:                      # what `InboundChannel.arrived` may contain inst
     UNLISTED = -4               # `EpochRunner.find` does not find this end
 
 cpdef object own_copy(object value, object codec, ndarray spare=*)
+cdef uint64_t scrambled(uint64_t word) noexcept
 
 cdef class InboundChannel:
     cdef EpochRunner epoch      # these five are used in each epoch
@@ -40,6 +43,7 @@ cdef class InboundChannel:
     cdef readonly object tag
     cdef readonly uint64_t key
 
+    cdef int route(self, way) except -1
     cdef int drop_value(self) except -1
 
 cdef class OutboundChannel:
@@ -48,10 +52,14 @@ cdef class OutboundChannel:
     cdef Port port              # to the other task; None: it is on this rank
     cdef readonly uint64_t key
     cdef int64_t last_put       # epoch of the last put, -1 before the first
+    cdef int siblings           # so many out channels of its processor may share a value, if this one may; else 0
     cdef readonly object id
     cdef readonly object task
     cdef readonly object tag
 
+    cdef int route(self, way) except -1
+    cdef bint leaves_rank(self)
+    cdef bint may_keep(self, ndarray array) noexcept
     cdef int send(self, value, bint copy) except -1
     cdef object put_error(self, str what)
 
@@ -95,6 +103,7 @@ cdef class EpochRunner:
     cdef TaskGraph* graphs      # by task
     cdef Py_ssize_t count       # number of processors
     cdef Py_ssize_t finished    # so many of them have run in this epoch
+    cdef Py_ssize_t owed        # so many collectives have begun in this epoch, and still need this rank
     cdef Py_ssize_t visited     # so many tasks have begun to run. `run_until` comes back to those that wait
     cdef object ready           # for each task whose awaited value has arrived, the processor that waited
     cdef bint has_fired         # a processor has run since the last wait
@@ -112,6 +121,9 @@ cdef class EpochRunner:
     cdef Mark unread            # used until `mark_in` is called
     cdef int set_caller(self, int64_t task) except -1
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1
+    cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1
+    cpdef begin(self, int64_t number)
+    cpdef run(self)
     cdef int add_task(self) except -1
     cdef bint is_connected(self, Processor processor)
     cdef int prepare(self, Processor processor, way) except -1

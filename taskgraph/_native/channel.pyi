@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar, final
 from numpy.typing import NDArray
 from typing_extensions import disjoint_base
 
-from taskgraph.ids import ChannelId, Rank, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Rank, Tag, TaskId
 
 __pyx_capi__: dict[str, object]
 
@@ -42,7 +42,7 @@ class Pump:
     def send_control(self, peer: Rank, topic: int, epoch: int, data: bytes) -> int: ...
     def send_copy(self, peer: Rank, frames: list[Any]) -> int: ...
 
-@final
+@disjoint_base
 class InboundChannel:
     @property
     def id(self) -> ChannelId:
@@ -56,10 +56,10 @@ class InboundChannel:
     def key(self) -> int:
         """Key of the channel in messages, 64 bits."""
 
-    def __init__(self, epoch: EpochRunner, id: ChannelId, key: int) -> None: ...
-    def get(self) -> Any: ...
+    def __init__(self, epoch: EpochRunner, id: ChannelId, key: int, task: TaskId | None = None) -> None: ...
+    def get(self, copy: bool = True) -> Any: ...
 
-@final
+@disjoint_base
 class OutboundChannel:
     @property
     def id(self) -> ChannelId:
@@ -73,7 +73,7 @@ class OutboundChannel:
     def key(self) -> int:
         """Key of the channel in messages, 64 bits."""
 
-    def __init__(self, epoch: EpochRunner, id: ChannelId, key: int) -> None: ...
+    def __init__(self, epoch: EpochRunner, id: ChannelId, key: int, task: TaskId | None = None) -> None: ...
     def put(self, value: object, copy: bool = True) -> None: ...
 
 @final
@@ -104,7 +104,7 @@ class Processor:
         outs: tuple[OutboundChannel, ...],
     ) -> None: ...
 
-@final
+@disjoint_base
 class EpochRunner:
     @property
     def number(self) -> int:
@@ -141,7 +141,7 @@ class EpochRunner:
     def connect(self, index: int, processors: list[Processor], way: Callable[[TaskId], Port | None]) -> None: ...
     def begin(self, number: int) -> None: ...
     def accept(self, key: int, epoch: int, value: object) -> None: ...
-    def awaited(self) -> list[ChannelId]: ...
+    def awaited(self) -> list[ChannelId | CollectiveId]: ...
     def run(self) -> None: ...
     def give_back(self) -> None:
         """Make the arrays that were put with ``copy=False`` writable again."""

@@ -111,6 +111,13 @@ cdef class Pump:
         """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""
         raise NotImplementedError
 
+    cdef int leave(self) except -1:
+        """Note that user code runs until `enter`. Large values may travel meanwhile."""
+        return 0
+
+    cdef void enter(self) noexcept:
+        """Note that this thread uses the transport again."""
+
 
 cdef class Recipient:
     cdef int take(self, uint64_t key, uint64_t stamp, object value) except -1:
@@ -133,16 +140,21 @@ cdef class InboundChannel:
         The user's name of the channel.
     """
 
-    def __init__(self, EpochRunner epoch, id, uint64_t key):
+    def __init__(self, EpochRunner epoch, id, uint64_t key, task=None):
         self.epoch = epoch
         self.id = id
-        self.task = id.source
+        self.task = id.source if task is None else task
         self.tag = id.tag
         self.key = key
         self.arrived = UNLISTED
 
-    def get(self):
+    def get(self, copy=True):
         """Return this epoch's value.
+
+        Parameters
+        ----------
+        copy
+            Matters only for a collective.
 
         Returns
         -------
@@ -159,6 +171,11 @@ cdef class InboundChannel:
         if self.processor is None or self.processor is not self.epoch.running:
             raise misplaced("get", self.id, self.processor, self.epoch)
         return self.value
+
+    cdef int route(self, way) except -1:
+        """Prepare to receive, in a new processor."""
+        way(self.task)
+        return 0
 
     cdef int drop_value(self) except -1:
         """Drop the value. If nothing else refers to its array, the next value may reuse the memory."""
@@ -183,10 +200,10 @@ cdef class OutboundChannel:
         The user's name of the channel.
     """
 
-    def __init__(self, EpochRunner epoch, id, uint64_t key):
+    def __init__(self, EpochRunner epoch, id, uint64_t key, task=None):
         self.epoch = epoch
         self.id = id
-        self.task = id.destination
+        self.task = id.destination if task is None else task
         self.tag = id.tag
         self.key = key
         self.last_put = -1
@@ -229,7 +246,7 @@ cdef class OutboundChannel:
                 self.send(value, copy)
             except CannotPickle as error:
                 raise self.put_error(f"was put a value that cannot be pickled: {error}") from error.__cause__
-        elif copy and self.port is not None and is_temporary(<ndarray>value, of_a_call):
+        elif copy and is_temporary(<ndarray>value, of_a_call) and self.may_keep(<ndarray>value):
             # Sent from its own memory. In `put(*arguments)`, `arguments` still hold it: a write then raises ValueError.
             cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
             self.send(value, False)
@@ -237,15 +254,26 @@ cdef class OutboundChannel:
             self.send(value, copy)
         self.last_put = epoch.number
 
+    cdef int route(self, way) except -1:
+        """Find the way to the other end, for a new processor."""
+        self.port = way(self.task)
+        return 0
+
+    cdef bint leaves_rank(self):
+        """Return True if another rank waits for its value."""
+        return self.port is not None
+
+    cdef bint may_keep(self, ndarray array) noexcept:
+        """Return True if keeping a temporary array is faster than a copy."""
+        return self.port is not None and cnp.PyArray_NBYTES(array) <= MOST_KEPT
+
     cdef int send(self, value, bint copy) except -1:
         """Send a value to another rank, or deliver a copy of it on this rank."""
         cdef EpochRunner epoch = self.epoch
         if not copy:
             epoch.lend(value)
         if self.port is not None:
-            self.port.send(self.key, epoch.number, value, copy)
-            if epoch.hook is not None:
-                epoch.hook("send.put", None)
+            epoch.send(self, value, copy)
         else:
             epoch.deliver(self.key, epoch.number, own_copy(value, epoch.codec, epoch.take_spare(self.key)))
         return 0
@@ -261,7 +289,7 @@ cdef class OutboundChannel:
 
 cdef inline bint is_temporary(ndarray array, Py_ssize_t references) noexcept:
     """Return True if nobody can change an array after the call that it was passed to, as in ``put(a + b)``."""
-    return (Py_REFCNT(array) == references and PIECEWISE_BYTES < cnp.PyArray_NBYTES(array) <= MOST_KEPT
+    return (cnp.PyArray_NBYTES(array) > PIECEWISE_BYTES and Py_REFCNT(array) == references
             and cnp.PyArray_CHKFLAGS(array, cnp.NPY_ARRAY_OWNDATA) and is_plain(array) and is_given_away(array))
 
 
@@ -472,9 +500,9 @@ cdef class EpochRunner:
                 raise composed_twice(end.id, processor, processor, self.entered)
             ends.add(end)
         for inbound in processor.ins:
-            way(inbound.task)
+            inbound.route(way)
         for outbound in processor.outs:
-            outbound.port = way(outbound.task)
+            outbound.route(way)
             outbound.last_put = -1
         processor.is_routed = True
         return 0
@@ -539,7 +567,7 @@ cdef class EpochRunner:
         self.places[at].key = inbound.key
         self.places[at].inbound = <PyObject*>inbound
 
-    cdef inline InboundChannel find(self, uint64_t key):
+    cdef InboundChannel find(self, uint64_t key):
         """Return the in channel with a key, or None. It may belong to no processor of this epoch."""
         cdef uint64_t at = key & self.mask
         while self.places[at].inbound != NULL:
@@ -556,7 +584,7 @@ cdef class EpochRunner:
             spare, inbound.spare = inbound.spare, None
         return spare
 
-    def begin(self, int64_t number):
+    cpdef begin(self, int64_t number):
         """Enter epoch `number`: no processor has run, and the only values are those that arrived early.
 
         The tasks have not composed this epoch yet. A value goes to the channel that an earlier graph had, and waits
@@ -567,7 +595,7 @@ cdef class EpochRunner:
         self.mark.entered_ns = since_1970_ns()
         self.hook = trace.hook
         self.running = self.mistake = None
-        self.visited = self.finished = 0
+        self.visited = self.finished = self.owed = 0
         self.has_fired = False
         self.ready.clear()
         if self.early:
@@ -593,6 +621,13 @@ cdef class EpochRunner:
             self.early[key, epoch] = value
         return 0
 
+    cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1:
+        """Send the value of a channel to another rank."""
+        outbound.port.send(outbound.key, self.number, value, copy)
+        if self.hook is not None:
+            self.hook("send.put", None)
+        return 0
+
     def accept(self, uint64_t key, int64_t epoch, object value):
         """Deliver a value that a transport written in Python has received. A duplicate is dropped."""
         self.deliver(key, epoch, value)
@@ -612,7 +647,7 @@ cdef class EpochRunner:
                         waiting.append(inbound.id)
         return waiting
 
-    def run(self):
+    cpdef run(self):
         """Run every processor of this rank that has not run yet.
 
         Raises
@@ -624,7 +659,7 @@ cdef class EpochRunner:
             The transport raised it during a wait.
         """
         self.run_until(len(self.tasks))
-        while self.finished < self.count:
+        while self.finished < self.count or self.owed:
             if self.transport is None:
                 raise GraphError(f"epoch {self.number} cannot continue: no value can come from {self.awaited()[0]}",
                                  epoch=self.number, channel=self.awaited()[0])

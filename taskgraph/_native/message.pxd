@@ -47,4 +47,5 @@ cdef ndarray empty(const Header* header, const int64_t* shape, object dtype)
 cdef bint fits(ndarray array, const Header* header, const int64_t* shape) noexcept
 cdef bint is_unreferenced(ndarray array) except -1
 cdef ndarray copied(ndarray array, ndarray spare=*)
+cdef ndarray empty_like(ndarray array)
 cdef ndarray empty_bytes(size_t nbytes)

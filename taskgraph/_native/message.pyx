@@ -310,6 +310,13 @@ cdef ndarray copied(ndarray array, ndarray spare=None):
     return ours
 
 
+cdef ndarray empty_like(ndarray array):
+    """Create an array like the copy of a plain one, with undefined content."""
+    cdef Header header
+    describe(array, &header)
+    return empty(&header, <int64_t*>cnp.PyArray_DIMS(array), <object>cnp.PyArray_DESCR(array))
+
+
 cdef ndarray empty_bytes(size_t nbytes):
     """Create a one-dimensional array of bytes. A large one gets its memory from the pool."""
     cdef Header header

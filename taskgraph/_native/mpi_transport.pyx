@@ -48,6 +48,7 @@ from taskgraph._native.mpih cimport (
     MPI_Comm_rank, MPI_Comm_size, MPI_Error_class, MPI_Error_string, MPI_Get_count, MPI_Iprobe, MPI_Irecv, MPI_Isend,
     MPI_Request, MPI_Request_free, MPI_Status, MPI_Test, MPI_Testany, tg_is_null,
 )
+from taskgraph._native.progress cimport Progress
 from taskgraph._native.requests cimport Arriving, Receives, Sends
 
 from collections import deque
@@ -172,6 +173,7 @@ cdef class MpiTransport(Pump):
     # sends
     cdef Sends sends
     cdef char* scratch          # buffer for the next message
+    cdef Progress progress
     # waits
     cdef int64_t[::1] word_view
     cdef volatile int64_t* word
@@ -206,6 +208,7 @@ cdef class MpiTransport(Pump):
         if self.traffic == NULL:
             raise MemoryError
         self.window = FRAGMENTS // 4
+        self.progress = Progress(self.sends, self.receives)
         self.epoch, self.codec, self.handlers = epoch, codec, handlers
         self.word_view = word
         self.word = &word[0]
@@ -285,10 +288,19 @@ cdef class MpiTransport(Pump):
         To keep this order, long ones are sent in several eager messages: a separate payload could complete after the
         next message.
         """
+        return self.send_pieces(peer, topic, epoch, data, False)
+
+    def send_bulk(self, int peer, uint64_t topic, bytes data not None):
+        """Send a control message of any length. This waits for the receiver, and receives messages meanwhile."""
+        self.send_pieces(peer, topic, 0, data, True)
+
+    cdef int send_pieces(self, int peer, uint64_t topic, uint64_t epoch, bytes data, bint may_wait) except -1:
         cdef Header* header
         cdef const char* memory = data
         cdef size_t at = 0, size = len(data), room = EAGER_BYTES - sizeof(Header) - 8, part = min(size, room)
         while True:
+            if may_wait and self.on_the_way(peer) >= self.window:
+                self.wait_for_receipt(peer)
             header = self.start_header(topic, epoch)
             header.kind = CONTROL
             header.dtype = header.ndim = 0
@@ -481,6 +493,12 @@ cdef class MpiTransport(Pump):
             raise TransportError(f"MPI: {error_text(code)} (rank {peer})")
         self.remove_peer(peer)
         return 0
+
+    cdef int leave(self) except -1:
+        return self.progress.leave() if self.sends.owned or self.receives.payloads else 0
+
+    cdef void enter(self) noexcept:
+        self.progress.enter()
 
     # ---- waiting ----
 
@@ -937,6 +955,7 @@ cdef class MpiTransport(Pump):
 
     def close(self):
         """Cancel all open receives and remove completed sends. Return the number of incomplete sends."""
+        self.progress.close()
         self.reap()
         self.receives.withdraw()
         self.closed = -1

@@ -12,7 +12,9 @@ from libc.stdint cimport int64_t
 from types import FunctionType, MethodType
 
 from taskgraph._native.channel cimport EpochRunner, Processor
+from taskgraph._native.collective cimport CollectiveChannel
 
+from taskgraph._native.seeding import EpochGenerators
 from taskgraph.tasks.context import Context
 
 cdef extern from "Python.h":
@@ -62,11 +64,21 @@ cdef class _Repeats:
     cdef public dict _inbound
     cdef public dict _outbound
     cdef public dict _known
+    cdef object generators      # None until the task uses `rng`
 
     def __cinit__(self):
         self.before = []
         self.referred = []
         self.may_differ = True
+
+    @property
+    def rng(self):
+        """Random number generator of this task in this epoch. After a failure the numbers are the same, on any rank."""
+        if self._rng is None:
+            if self.generators is None:
+                self.generators = EpochGenerators(self._seed, self._task)
+            self._rng = self.generators.of_epoch(self.epoch)
+        return self._rng
 
     def neighbors(self, linkage):
         """Return the ids of the tasks that `linkage` connects this task to in this epoch."""
@@ -92,13 +104,15 @@ cdef class _Repeats:
 
     cdef object channels(self, Call call, task, tag):
         """Return the channel, or a list of channels, that was returned for these arguments before, or None."""
-        cdef PyObject* found = self.answer(call, task, tag)
+        cdef bint is_list = type(task) is list or type(task) is range   # the next call has another object
+        cdef PyObject* found = NULL if is_list else self.answer(call, task, tag)
         if found is NULL:
-            found = cached(self._inbound if call == INBOUND else self._outbound, task, tag)
+            found = cached(self._inbound if call == INBOUND else self._outbound, tuple(task) if is_list else task, tag)
             if found is NULL:
                 self.may_differ = True
                 return None
-            self.remember(call, task, tag, <object>found)
+            if not is_list:
+                self.remember(call, task, tag, <object>found)
         return list(<object>found) if type(<object>found) is tuple else <object>found
 
     cdef PyObject* answer(self, Call call, one, tag) except? NULL:
@@ -292,7 +306,7 @@ cdef bint is_same_number(PyObject* one, other) except -1:
 
 cdef PyObject* cached(dict known, task, tag) except? NULL:
     """Return the channel, or the tuple of channels, that was returned for these arguments before, or NULL."""
-    if (type(task) is not tuple and type(task) is not int) or (type(tag) is not str and type(tag) is not int):
+    if (type(task) is not tuple and type(task) is not int) or type(tag) not in (str, int, tuple):
         return NULL                     # it may not be hashable
     try:
         return PyDict_GetItemWithError(known, (task, tag))
@@ -320,7 +334,7 @@ cdef bint same_channels(tuple known, channels) except -1:
         if count != len(known):
             return False
         for i in range(count):
-            if (<list>channels)[i] is not known[i]:
+            if not is_end(known[i], (<list>channels)[i]):
                 return False
         return True
     if type(channels) is tuple:
@@ -328,7 +342,13 @@ cdef bint same_channels(tuple known, channels) except -1:
         if count != len(known):
             return False
         for i in range(count):
-            if (<tuple>channels)[i] is not known[i]:
+            if not is_end(known[i], (<tuple>channels)[i]):
                 return False
         return True
-    return len(known) == 1 and known[0] is channels
+    return len(known) == 1 and is_end(known[0], channels)
+
+
+cdef inline bint is_end(end, channel):
+    """Return True if a channel is this end, or a collective that has it."""
+    return end is channel or (type(channel) is CollectiveChannel and (
+        end is (<CollectiveChannel>channel).inbound or end is (<CollectiveChannel>channel).outbound))

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.topology import Topology
+from taskgraph.graph.values import GraphCodec
+from taskgraph.ids import TaskId
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.replicas import Encoded, JobDefinition
 from taskgraph.tasks.linkage import Linkage
 
 
@@ -62,6 +66,40 @@ class Job(BaseJob):
         An option is unknown or out of bounds.
     """
 
+    _encoded: Mapping[TaskId, Encoded] | None = None
+    _results: list[Any] | None = None
+    _is_main = False
+
+    @property
+    def results(self) -> list[Any]:
+        """What `Task.exit` of each task has returned, by task id. Each process has them once the job has finished.
+
+        Raises
+        ------
+        UsageError
+            The job has not finished: it was not started, has failed, or was stopped.
+        """
+        if self._results is None:
+            if self._encoded is None:
+                raise UsageError(
+                    f"job {self.config.name!r} has no results, since it has not finished: read them after start(), "
+                    "under 'if job.is_main:'"
+                )
+            codec = GraphCodec()
+            self._results = [codec.decode(frames) if frames else None for _, frames in sorted(self._encoded.items())]
+            self._encoded = None
+        return self._results
+
+    @property
+    def is_main(self) -> bool:
+        """Whether the job has finished, and this is the one process that should print or store its results."""
+        return self._is_main
+
+    def _take_results(self, results: Mapping[TaskId, Encoded], is_main: bool) -> None:
+        self._encoded = results
+        if is_main:  # `taskgraph.testing.run` has all ranks in one process
+            self._is_main = True
+
     def add_linkage(self, name: str, neighbors: Linkage) -> None:
         """Add a named relation between tasks.
 
@@ -98,7 +136,9 @@ class Job(BaseJob):
         program = super().program()
         module = sys.modules.get(getattr(program.build, "__module__", None) or "__main__")
         audit = partial(GraphAudit, {} if module is None else vars(module))
-        program = replace(program, protect_objects=ProtectedObjects, audit=audit)
+        program = replace(program, protect_objects=ProtectedObjects, audit=audit, codec=GraphCodec)
+        program = replace(program, take_results=self._take_results)
+        self._encoded, self._results, self._is_main = None, None, False
         if self.config.random_streams:
             seed = self.config.seed
             program = replace(program, build=partial(build_seeded, seed, program.build), wrap=partial(SeededTask, seed))

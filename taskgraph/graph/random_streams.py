@@ -56,6 +56,6 @@ class SeededTask(Task):
         for processor in ctx.composed():  # the next `compose` replaces the function, so none is wrapped twice
             processor.compute = partial(call_seeded, (*self._key, epoch, processor.index), processor.compute)
 
-    def exit(self) -> None:
-        """Let the task clean up."""
-        call_seeded((*self._key, "exit"), self._task.exit)
+    def exit(self) -> object:
+        """Let the task clean up, and return its result."""
+        return call_seeded((*self._key, "exit"), self._task.exit)

@@ -1,7 +1,8 @@
 """The graph that all tasks compose together, and the check that it is valid.
 
 The composition of one task is a `TaskGraph`, a plain value. `check` compares those of all tasks: every in channel needs
-its out channel and the reverse, and processors must not wait for each other in a cycle.
+its out channel and the reverse, a collective needs all of its tasks, and processors must not wait for each other in a
+cycle.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.errors import GraphError
-from taskgraph.ids import ChannelId, Epoch, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Tag, TaskId
 
 
 class Ends(NamedTuple):
     """The channels of one processor."""
 
-    ins: tuple[ChannelId, ...]
-    outs: tuple[ChannelId, ...]
+    ins: tuple[ChannelId | CollectiveId, ...]
+    outs: tuple[ChannelId | CollectiveId, ...]
 
 
 TaskGraph: TypeAlias = tuple[Ends, ...]
@@ -27,6 +28,9 @@ TaskGraph: TypeAlias = tuple[Ends, ...]
 
 Place: TypeAlias = tuple[TaskId, int]
 """A processor: its task, and its index in the order of composition."""
+
+_Members: TypeAlias = dict[CollectiveId, dict[str, dict[TaskId, int]]]
+"""For each collective and each of "ins" and "outs", the tasks that have it there, with the index of the processor."""
 
 
 _SHOWN = 10
@@ -56,7 +60,10 @@ def check(graphs: Mapping[TaskId, TaskGraph], epoch: Epoch) -> None:
     for channel in senders:
         if channel not in receivers:
             raise _unmatched(channel, "out", epoch, receivers)
-    _check_order(graphs, senders, receivers, epoch)
+    members = _members(graphs)
+    for collective in members:
+        _check_members(collective, members, epoch)
+    _check_order(graphs, senders, receivers, members, epoch)
 
 
 def _places(graphs: Mapping[TaskId, TaskGraph], side: str) -> dict[ChannelId, Place]:
@@ -65,7 +72,39 @@ def _places(graphs: Mapping[TaskId, TaskGraph], side: str) -> dict[ChannelId, Pl
         for task, graph in sorted(graphs.items())
         for index, ends in enumerate(graph)
         for channel in getattr(ends, side)
+        if isinstance(channel, ChannelId)
     }
+
+
+def _members(graphs: Mapping[TaskId, TaskGraph]) -> _Members:
+    members: _Members = {}
+    for task, graph in sorted(graphs.items()):
+        for index, ends in enumerate(graph):
+            for side, channels in ends._asdict().items():
+                for channel in channels:
+                    if isinstance(channel, CollectiveId):
+                        members.setdefault(channel, {"ins": {}, "outs": {}})[side][task] = index
+    return members
+
+
+def _check_members(collective: CollectiveId, members: _Members, epoch: Epoch) -> None:
+    """Check that each task of a collective has composed its ends. The error lists what it has in their place."""
+    ends = members[collective]
+    for side, wanted, verb in (("outs", collective.sources, "puts a value"), ("ins", collective.receivers, "gets it")):
+        missing = next((task for task in wanted if task not in ends[side]), None)
+        if missing is None:
+            continue
+        others = [other for other, its in members.items() if missing in its[side]]
+        others = [other for other in others if other.tag == collective.tag] or others
+        has = f"it has {' and '.join(map(str, others[:_SHOWN]))}" if others else "it has no collective there"
+        present = min(task for tasks in ends.values() for task in tasks)
+        raise GraphError(
+            f"task {present} composed {collective}, but task {missing} composed no processor that {verb}, with this "
+            f"collective among its {side}: {has}",
+            task=missing,
+            epoch=epoch,
+            channel=collective,
+        )
 
 
 def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[ChannelId]) -> GraphError:
@@ -90,32 +129,45 @@ def _check_order(
     graphs: Mapping[TaskId, TaskGraph],
     senders: Mapping[ChannelId, Place],
     receivers: Mapping[ChannelId, Place],
+    members: _Members,
     epoch: Epoch,
 ) -> None:
     """Check that an order exists in which each processor runs after its inputs and after the one composed before it."""
-    before: dict[Place, set[Place]] = {}
+    before: dict[Place | CollectiveId, set[Place | CollectiveId]] = {}
     for task, graph in graphs.items():
         for index in range(len(graph)):
             before[task, index] = {(task, index - 1)} if index else set()
     for channel, sender in senders.items():
         before[receivers[channel]].add(sender)
+    for collective, ends in members.items():
+        before[collective] = set(ends["outs"].items())
+        for receiver in ends["ins"].items():
+            before[receiver].add(collective)
     try:
         TopologicalSorter(before).prepare()
     except CycleError as error:
-        cycle: list[Place] = error.args[1]
-        raise _cycle(cycle, senders, receivers, epoch) from None
+        raise _cycle(error.args[1][:-1], senders, receivers, epoch) from None
 
 
 def _cycle(
-    cycle: list[Place], senders: Mapping[ChannelId, Place], receivers: Mapping[ChannelId, Place], epoch: Epoch
+    nodes: list[Place | CollectiveId],
+    senders: Mapping[ChannelId, Place],
+    receivers: Mapping[ChannelId, Place],
+    epoch: Epoch,
 ) -> GraphError:
-    carried = {(sender, receivers[channel]): channel for channel, sender in senders.items()}
+    carried: dict[object, ChannelId | CollectiveId] = {
+        (sender, receivers[channel]): channel for channel, sender in senders.items()
+    }
+    for at, node in enumerate(nodes):
+        if isinstance(node, CollectiveId):
+            carried[nodes[at - 1], nodes[(at + 1) % len(nodes)]] = node
+    cycle = [node for node in nodes if not isinstance(node, CollectiveId)]
     steps = []
-    first: ChannelId | None = None
-    for here, after in pairwise(cycle):
+    first: ChannelId | CollectiveId | None = None
+    for here, after in pairwise([*cycle, cycle[0]]):
         channel = carried.get((here, after))
         first = first or channel
-        by = f"channel {channel}" if channel is not None else "the order composed"
+        by = f"channel {channel}" if isinstance(channel, ChannelId) else channel or "the order composed"
         steps.append(
             f"processor {here[1]} of task {here[0]} comes before processor {after[1]} of task {after[0]} by {by}"
         )

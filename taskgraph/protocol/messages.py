@@ -57,6 +57,8 @@ class Topic(IntEnum):
     generation."""
     FENCED = 13
     """To a rank of an old generation: the newer generation does not include it. Valid in any generation."""
+    RESULTS = 20
+    """To the parent, and then to the children: what tasks have returned from ``exit`` (`engine.worker.results`)."""
 
 
 class Copy(NamedTuple):

@@ -21,6 +21,14 @@ def children(index: int, size: int) -> range:
     return range(FANOUT * index + 1, min(FANOUT * index + FANOUT + 1, size))
 
 
+def subtree(live: Sequence[Rank], rank: Rank) -> list[Rank]:
+    """Return a rank and all below it, in the tree over the live ranks."""
+    indices = [live.index(rank)]
+    for index in indices:
+        indices += children(index, len(live))
+    return [live[index] for index in indices]
+
+
 @dataclass(frozen=True, slots=True)
 class TreePlace:
     """The neighbors of a rank in the tree."""

@@ -25,6 +25,7 @@ from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.hooks import ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.unprotected import Unprotected
+from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
 from taskgraph.tasks.linkage import Linkage
@@ -35,6 +36,10 @@ _Answer = TypeVar("_Answer")
 
 Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
+
+
+Encoded = list[bytearray]
+"""The result of a task, as the frames of a `Codec`. None has no frame."""
 
 
 class HandedOver(NamedTuple):
@@ -74,6 +79,11 @@ class JobDefinition:
         Makes the `Audit` of a rank. Only a graph has it.
     board
         For the audit; None in a job of one process.
+    codec
+        Makes the codec of a rank.
+    take_results
+        Gets the results of all tasks when the job has finished, and whether this rank has run task 0. Only a graph has
+        it.
     """
 
     config: Config
@@ -86,6 +96,13 @@ class JobDefinition:
     wrap: Callable[[TaskId, Task], Task] = lambda task_id, task: task
     audit: Callable[[JobDefinition], Audit] | None = None
     board: Board | None = None
+    codec: Callable[[], Codec] = Codec
+    take_results: Callable[[Mapping[TaskId, Encoded], bool], None] | None = None
+
+    @property
+    def is_graph(self) -> bool:
+        """Whether the tasks are the user's. Those of a loop program are ours, and use the transport themselves."""
+        return self.take_results is not None
 
 
 @dataclass(slots=True)
@@ -544,12 +561,11 @@ class Replicas:
                 self._call(replica, partial(replica.task.committed, epoch))
         self._note_if_done(replica.calls)
 
-    def exit(self, tasks: Iterable[TaskId]) -> None:
-        """Call ``exit`` of tasks, as the job is over."""
+    def exit(self, tasks: Iterable[TaskId]) -> dict[TaskId, object]:
+        """Call ``exit`` of tasks, as the job is over. Return their results."""
         self.stop_audit()
-        for task in tasks:
-            replica = self._all[task]
-            self._call(replica, self._definition.wrap(task, replica.task).exit)
+        replicas = [self._all[task] for task in tasks]
+        return {one.id: self._call(one, self._definition.wrap(one.id, one.task).exit) for one in replicas}
 
     def _call(self, replica: Replica, call: Callable[[], _Answer]) -> _Answer:
         """Call user code between two epochs or after the last one, when it may not call `on_commit`."""

@@ -56,6 +56,9 @@ class Transport(Protocol):
     def send_control(self, peer: Rank, topic: int, epoch: Epoch, data: bytes) -> object:
         """Send bytes to the worker on another rank. All messages to a rank arrive in the order of the calls."""
 
+    def send_bulk(self, peer: Rank, topic: int, data: bytes) -> object:
+        """Send a control message of any length. This may wait, and receive messages meanwhile. Raises EpochAborted."""
+
     def send_copy(self, peer: Rank, frames: list[Any]) -> object:
         """Send a copy of a snapshot. The frames are byte buffers, which must not change until they are sent."""
 

@@ -24,8 +24,14 @@ class InboundChannel(Protocol):
     def tag(self) -> Tag:
         """The name of the channel."""
 
-    def get(self) -> Any:
+    def get(self, copy: bool = True) -> Any:
         """Return this epoch's value.
+
+        Parameters
+        ----------
+        copy
+            False: the tasks of a process share the result of a collective, which saves each of them a copy. Its arrays
+            are read-only, and valid until the epoch ends. Do not change a tensor or another object in it.
 
         Returns
         -------

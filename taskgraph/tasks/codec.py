@@ -12,7 +12,7 @@ import importlib
 import io
 import pickle
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -61,12 +61,16 @@ class Codec:
                 return False
 
         pickler = pickle.Pickler(stream, protocol=5, buffer_callback=keep_in_stream)
-        pickler.dispatch_table = {**copyreg.dispatch_table, np.ndarray: reduced}
+        pickler.dispatch_table = self.reducers()
         try:
             pickler.dump(value)
         except Exception as error:
             return [_by_mpi4py(value, error)]
         return [stream.getbuffer(), *beside]
+
+    def reducers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the functions that reduce objects for pickle, by type."""
+        return {**copyreg.dispatch_table, np.ndarray: reduced}
 
     def decode(self, frames: Sequence[Any]) -> object:
         """Return the object. It owns the memory of all frames after the first, which must be writable.

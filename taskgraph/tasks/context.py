@@ -8,9 +8,10 @@ from typing import Any, Protocol, overload
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import ChannelId, Epoch, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Tag, TaskId
 from taskgraph.protocol.graph import Ends, TaskGraph
 from taskgraph.tasks.channel import InboundChannel, OutboundChannel, checked_tag
+from taskgraph.tasks.collective import CollectiveChannel, Operation, checked_group, checked_operation, end_of
 from taskgraph.tasks.linkage import Linkage, Static
 from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of
 from taskgraph.tasks.task_messenger import TaskMessenger
@@ -33,6 +34,9 @@ class EndMaker(Protocol):
 
     def outbound(self, channel: ChannelId) -> OutboundChannel:
         """Return the sending end of a channel."""
+
+    def collective(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
+        """Return the ends that a task has of a collective."""
 
     def processor(
         self, task: TaskId, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]
@@ -82,7 +86,7 @@ class Context:
         self._processors: list[Any] = []
         self._neighbors: dict[str, tuple[TaskId, ...]] = {}
         self._inbound: dict[tuple[Any, Tag], Any] = {}
-        self._outbound: dict[tuple[Any, Tag], Any] = {}
+        self._outbound: dict[tuple[Any, ...], Any] = {}  # the collectives too
         self._known: dict[tuple[int, tuple[Any, ...], tuple[Any, ...]], Any] = {}  # processors by index and channels
         self._room = _ROOM
 
@@ -133,11 +137,56 @@ class Context:
             known = self._make(self._outbound, "outbound", task, tag)
         return list(known) if type(known) is tuple else known
 
+    def allreduce(self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective that combines a value of each task, and gives the result to each.
+
+        Each task composes it among the `outs` of one processor, and among the `ins` of a later one. The values are
+        combined along a tree that the ids of the tasks fix, so the bits do not depend on where the tasks run.
+
+        Parameters
+        ----------
+        tag
+            The name of the collective, as for any channel.
+        op
+            ``"sum"``, ``"max"`` or ``"min"``, element by element: of numbers, arrays, tensors or sparse matrices, or of
+            lists, tuples or dicts of these. Or a function ``op(a, b)`` of two whole values, where `a` is from the tasks
+            with the lower ids. It may change and return `a`. Any process may call it, so it must read no state.
+        among
+            The ids of the tasks that take part; None: all. Each of them gives the same group.
+
+        Raises
+        ------
+        UsageError
+            The tag, the operation or a task id is not valid.
+        """
+        return self._collective("allreduce", tag, among, None, op)
+
+    def reduce(
+        self, tag: Tag, op: Operation = "sum", *, root: TaskId = 0, among: Iterable[TaskId] | None = None
+    ) -> CollectiveChannel:
+        """Return a collective like `allreduce`, whose result only `root` gets. That need not be `among` the others."""
+        return self._collective("reduce", tag, among, root, op)
+
+    def broadcast(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective into which `root` puts a value, and from which all tasks `among` get it.
+
+        The value travels to each process once. The root gets it too, unless `among` leaves it out.
+        """
+        return self._collective("broadcast", tag, among, root, None)
+
+    def allgather(self, tag: Tag, *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective into which each task puts a value, and from which each gets the list of all, by id."""
+        return self._collective("allgather", tag, among, None, None)
+
+    def gather(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective like `allgather`, whose list only `root` gets. That need not be `among` the others."""
+        return self._collective("gather", tag, among, root, None)
+
     def compose(
         self,
         processor: Compute | HasCompute,
-        ins: InboundChannel | Sequence[InboundChannel] = (),
-        outs: OutboundChannel | Sequence[OutboundChannel] = (),
+        ins: InboundChannel | CollectiveChannel | Sequence[InboundChannel | CollectiveChannel] = (),
+        outs: OutboundChannel | CollectiveChannel | Sequence[OutboundChannel | CollectiveChannel] = (),
     ) -> None:
         """Add a processor to this epoch. It runs once, after the processors that this task composed before it.
 
@@ -147,7 +196,8 @@ class Context:
             Called as ``processor(ins, outs)``, or as ``processor.compute(ins, outs)`` if it has that method. Both
             arguments are tuples of channels.
         ins, outs
-            Channels from `inbound` and `outbound`, one or several. A processor without `outs` is a sync point.
+            Channels from `inbound` and `outbound`, or collectives; one or several. A processor without `outs` is a sync
+            point.
 
         Raises
         ------
@@ -160,8 +210,8 @@ class Context:
             raise UsageError(
                 "compose was called outside set_epoch: the graph of an epoch is fixed when set_epoch returns"
             )
-        ins_ = tuple(ins) if type(ins) is list or type(ins) is tuple else _several(ins)
-        outs_ = tuple(outs) if type(outs) is list or type(outs) is tuple else _several(outs)
+        ins_ = tuple([end_of(channel, "ins", self._task) for channel in _several(ins)])
+        outs_ = tuple([end_of(channel, "outs", self._task) for channel in _several(outs)])
         compute, at = compute_of(processor), self._count
         known = self._processors[at] if at < len(self._processors) else None
         if known is not None and known.ins == ins_ and known.outs == outs_:
@@ -291,6 +341,36 @@ class Context:
             known[other, tag] = getattr(self._maker, call)(channel)
         return known[other, tag]
 
+    def _collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
+        """Return the ends of a collective. Each is created only once."""
+        name, function = (op, None) if type(op) is str or not kind.endswith("reduce") else checked_operation(kind, op)
+        if among is not None and type(among) is not range:
+            if not isinstance(among, Iterable):
+                raise UsageError(f"{kind}: among={among!r} is no group: give a list or a range of task ids")
+            among = tuple(among)
+        key = kind, tag, among, root, name
+        try:
+            known: CollectiveChannel | None = self._outbound.get(key)
+        except TypeError:  # not hashable, so not valid: `_make_collective` says why
+            known = None
+        if known is None:
+            known = self._outbound[key] = self._make_collective(kind, tag, among, root, op)
+        if function is not None:
+            known.function = function
+        return known
+
+    def _make_collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
+        group: Sequence[TaskId] = range(self._num_tasks)
+        if among is not None:
+            group = checked_group(kind, [self._task_id(task, f"{kind}: among=") for task in among])
+        root = None if kind.startswith("all") else self._task_id(root, f"{kind}: root=")
+        name = checked_operation(kind, op)[0] if kind.endswith("reduce") else ""
+        collective = CollectiveId(kind, checked_tag(tag), group, root, name)
+        if (collective,) not in self._outbound:  # other arguments may have named it
+            self._outbound[(collective,)] = self._maker.collective(collective, self._task)
+        made: CollectiveChannel = self._outbound[(collective,)]
+        return made
+
     def _replace(self, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]) -> None:
         """Make a processor the one at `index` of this epoch. It is created only once."""
         try:
@@ -308,13 +388,14 @@ class Context:
             for channel in channels:
                 if not hasattr(channel, "id") or hasattr(channel, "get") != (call == "inbound"):
                     raise UsageError(f"compose was given {channel!r} where a channel of ctx.{call} belongs")
-                if getattr(channel.id, wanted) != self._task:
+                is_collective = isinstance(channel.id, CollectiveId)
+                if (channel.task if is_collective else getattr(channel.id, wanted)) != self._task:
                     raise UsageError(f"compose was given {channel!r}, a channel of another task")
         return self._maker.processor(self._task, index, compute, ins, outs)
 
 
 def _several(channels: Any) -> tuple[Any, ...]:
     """Return one channel, or any other iterable of channels, as a tuple."""
-    if isinstance(channels, Iterable):
+    if type(channels) is list or type(channels) is tuple or isinstance(channels, Iterable):
         return tuple(channels)
     return (channels,)

@@ -29,11 +29,12 @@ class Task(ABC):
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
         """Compose the processors and channels of this epoch. Called on the primary at the start of each epoch."""
 
-    def exit(self) -> None:
-        """Clean up. Called on the primary after the last epoch.
+    def exit(self) -> object:
+        """Clean up, and return the result of the task for `Job.results`. Called on the primary after the last epoch.
 
         This rank may not have run any epoch of the task, so use only protected state and what `init` has set.
         """
+        return None
 
     def committed(self, epoch: Epoch) -> None:
         """React to a commit: `epoch` will not run again. Called on the primary.

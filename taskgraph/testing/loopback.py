@@ -60,12 +60,13 @@ class LoopbackTransport(Pump):
         runner.attach(self)
         self._codec = codec
         self._handlers = handlers
+        self._ports = [LoopbackPort(inbox, codec) for inbox in network.inboxes]
         self.on_idle: Callable[[], None] | None = None
         self.urgent: Collection[int] = ()
 
     def peer(self, rank: Rank) -> Port:
         """Return the port to another thread."""
-        return LoopbackPort(self._network.inboxes[rank], self._codec)
+        return self._ports[rank]
 
     def listen(self, ranks: Sequence[Rank]) -> None:
         """Do nothing. The queue receives from all threads."""
@@ -74,6 +75,10 @@ class LoopbackTransport(Pump):
         """Put a control message into the other thread's inbox."""
         self._network.inboxes[peer].put((self._rank, topic, epoch, data))
         return 0
+
+    def send_bulk(self, peer: Rank, topic: int, data: bytes) -> int:
+        """Do the same as `send_control`: an inbox has room for anything."""
+        return self.send_control(peer, topic, 0, data)
 
     def attach_committer(self, committer: Committer) -> bool:
         """Return False: without slots the committer is not used, and only the member commits."""

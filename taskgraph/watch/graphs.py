@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from taskgraph.ids import ChannelId, CollectiveId
 from taskgraph.record.bounds import GRAPH_TASKS
 from taskgraph.record.model import Channel, Variable
 from taskgraph.snapshots.replicas import Replica
@@ -23,5 +24,14 @@ def protected_by(replicas: Iterable[Replica]) -> list[Variable]:
 def channels_of(replicas: Iterable[Replica]) -> list[Channel]:
     """Return the channels into the first tasks, as these have composed them last."""
     contexts = [one.context for one in replicas if one.id < GRAPH_TASKS and one.context is not None]
-    ins = (channel for context in contexts for ends in context.graph() for channel in ends.ins)
-    return [Channel(one.source, one.destination, str(one.tag)) for one in ins]
+    ins = dict.fromkeys(channel for context in contexts for ends in context.graph() for channel in ends.ins)
+    return [channel for one in ins for channel in _arrows(one)]
+
+
+def _arrows(channel: ChannelId | CollectiveId) -> list[Channel]:
+    """Return what stands for a channel in a picture. A collective is a star, around its root or its first task."""
+    if isinstance(channel, ChannelId):
+        return [Channel(channel.source, channel.destination, str(channel.tag))]
+    center, name = channel.group[0] if channel.root is None else channel.root, f"{channel.kind} {channel.tag}"
+    inward = [Channel(task, center, name) for task in channel.sources[:GRAPH_TASKS] if task != center]
+    return inward + [Channel(center, task, name) for task in channel.receivers[:GRAPH_TASKS] if task != center]

@@ -15,8 +15,9 @@ import numpy as np
 import pytest
 
 from taskgraph._native.comm import Placeholder
+from taskgraph.protocol.reduction_tree import Join, joins
 from taskgraph.run_loop.comm import pieces
-from taskgraph.run_loop.comm.collectives import Collective, Join, joins, tree
+from taskgraph.run_loop.comm.collectives import Collective, tree
 
 
 def in_order(tasks: range) -> str:

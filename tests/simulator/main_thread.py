@@ -2,7 +2,7 @@
 
 The tasks form a ring. In each epoch every task sends its state to its neighbors, and computes its next state from its
 own and theirs. Half of the values are sent by rendezvous, which reads the sender's memory late. If a restore has
-overwritten that memory, the receiver gets garbage.
+overwritten that memory, the receiver gets garbage. In some schedules the values travel by a collective instead.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from taskgraph.ids import CollectiveId
 from taskgraph.protocol import etcd_keys, messages
 from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.collective_plan import plan
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.failover import Over
 from taskgraph.protocol.history import in_current_history
@@ -56,7 +58,7 @@ class Value(NamedTuple):
     epoch: int
     task: int
     source: int
-    value: int
+    value: Any
     garbage: bool = False
 
 
@@ -401,7 +403,7 @@ class MainThreads:
             rank.sent = True
             if rank.graphs is not None:
                 rank.graphs.compose(epoch)
-            for task in mine:
+            for task in () if self._world.schedule.by_collective else mine:
                 for other in self.neighbors(task):
                     value = Value(epoch, other, task, rank.state[task])
                     to = layout.primary(other)
@@ -409,6 +411,8 @@ class MainThreads:
                         rank.values[epoch, other, task] = value
                     else:
                         self.send(rank, to, "value", value)
+        if mine and self._world.schedule.by_collective:
+            self._gather(rank, mine, epoch)
         if not all((epoch, task, other) in rank.values for task in mine for other in self.neighbors(task)):
             return False
         schedule = self._world.schedule
@@ -416,6 +420,27 @@ class MainThreads:
             return False  # it waits for the value that no task sends
         self._compute(rank, mine, epoch)
         return True
+
+    def _gather(self, rank: Rank, mine: tuple[int, ...], epoch: int) -> None:
+        """Go on with an allgather of all states. Once it is complete, each task takes the values of its neighbors."""
+        decision = rank.member.decision
+        assert decision is not None
+        ranks = [decision.layout.primary(task) for task in range(self._tasks)]
+        work = plan(CollectiveId("allgather", "", range(self._tasks)), ranks, decision.host_of, rank.number)
+        keys = [(epoch, ~part.start, part.end) for part in work.parts]  # no channel has a negative task
+        for index, part in reversed(list(enumerate(work.parts))):
+            halves = [rank.values.get(keys[at]) for at, half in enumerate(work.parts) if half.parent == index]
+            if keys[index] not in rank.values and part.source is None and None not in halves:
+                states = sum((half.value for half in halves), ()) if halves else (rank.state[part.start],)
+                rank.values[keys[index]] = Value(*keys[index], states, any(half.garbage for half in halves))
+            if keys[index] in rank.values and (epoch, "sent", index) not in rank.values:
+                rank.values[epoch, "sent", index] = rank.values[keys[index]]
+                for task in part.to:
+                    self.send(rank, ranks[task], "value", rank.values[keys[index]])
+        if (whole := rank.values.get(keys[0])) is not None:
+            for task in mine:
+                for other in self.neighbors(task):
+                    rank.values[epoch, task, other] = Value(epoch, task, other, whole.value[other], whole.garbage)
 
     def _compute(self, rank: Rank, mine: tuple[int, ...], epoch: int) -> None:
         world = self._world

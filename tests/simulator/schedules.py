@@ -101,6 +101,7 @@ class Schedule:
     mismatch_is_quiet: bool = False
     checkpoint_every: int = 0
     deciders: int = DECIDERS
+    by_collective: bool = False
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -122,6 +123,7 @@ class Schedule:
             f"{f', checkpoint_every={self.checkpoint_every}' if self.checkpoint_every else ''}"
             f"{f', a mismatched graph from epoch {self.mismatch_at}' if self.mismatch_at >= 0 else ''}"
             f"{', which blocks no task' if self.mismatch_is_quiet else ''}"
+            f"{', values travel by an allgather' if self.by_collective else ''}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -138,7 +140,9 @@ _MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
 def schedule(seed: int) -> Schedule:
     """Return the schedule of a seed. These jobs are so small that all sidecars would get the inventories."""
     plan = replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
-    return replace(plan, every=None) if seed % 20 in _PACED and plan.placement != "steps" else plan
+    if seed % 20 not in _PACED or plan.placement == "steps":
+        return plan
+    return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)
 
 
 def _drawn(seed: int) -> Schedule:

@@ -11,8 +11,10 @@ import pickle
 from typing import Any
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
+from taskgraph._native.collective import CollectiveChannel
+from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.errors import GraphError
-from taskgraph.ids import ChannelId, Epoch, Rank, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.graph import check
 from taskgraph.protocol.graph_check import Composition, GraphCheck, Question
@@ -32,8 +34,9 @@ class ChannelEnds:
     Ends outlive layouts: the route to a task is looked up each time a graph is connected.
     """
 
-    def __init__(self, runner: EpochRunner, messenger: TaskMessenger) -> None:
+    def __init__(self, runner: EpochRunner, messenger: TaskMessenger, collectives: Collectives | None) -> None:
         self._runner = runner
+        self._collectives = collectives
         self.messenger = messenger
 
     def inbound(self, channel: ChannelId) -> InboundChannel:
@@ -43,6 +46,11 @@ class ChannelEnds:
     def outbound(self, channel: ChannelId) -> OutboundChannel:
         """Return the sending end."""
         return OutboundChannel(self._runner, channel, channel_key(channel))
+
+    def collective(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
+        """Return the ends that a task has of a collective."""
+        assert self._collectives is not None  # the tasks of loops are ours, and compose none
+        return self._collectives.channel(collective, task)
 
     def processor(
         self, task: TaskId, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]

@@ -20,13 +20,16 @@ from taskgraph._native.bundles import bundled, unbundled
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.committer import LEFT, NOT_DONE
 from taskgraph._native.fast_commit import FastCommit
+from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds, Composing
 from taskgraph.engine.worker.control import NAP_S, Control
 from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.engine.worker.rank_messenger import RankMessenger
+from taskgraph.engine.worker.results import ResultExchange
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
-from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
+from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
@@ -100,8 +103,9 @@ class Worker:
         self._snapshots = snapshots
         self._decision = decision
         self._member = FastMember(rank, host, epochs=config.epochs, every=config.snapshot_grid, fast_commit=FastCommit)
-        codec = Codec()
-        self._runner = EpochRunner(codec)
+        codec = definition.codec()
+        self._runner = GraphRunner(codec) if definition.is_graph else EpochRunner(codec)
+        self._collectives = Collectives(rank, self._runner) if isinstance(self._runner, GraphRunner) else None
         self._transport: Transport | None = None
         if connect is not None:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
@@ -109,7 +113,11 @@ class Worker:
             self._transport.urgent = ALWAYS
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
-        self._replicas = Replicas(definition, self._runner, ChannelEnds(self._runner, self._messenger))
+        ends = ChannelEnds(self._runner, self._messenger, self._collectives)
+        self._replicas = Replicas(definition, self._runner, ends)
+        self._take_results = definition.take_results
+        self._results = ResultExchange(rank, codec, self._transport)
+        self._awaits_results = False
         self._composing = Composing(rank, self._replicas, self._runner, self._transport)
         self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()
         self._committer = snapshots.committer(self._transport, self._queue)
@@ -143,6 +151,20 @@ class Worker:
         Exception
             Only in a job in one process: an error of user code, unchanged.
         """
+        try:
+            status = self._run_generations()
+        except JobEnded as ended:
+            if not ended.ending.message:  # etcd was faster than the message that the job has finished
+                self._hand_results_over()
+            raise
+        self._hand_results_over()
+        return status
+
+    def _hand_results_over(self) -> None:
+        if self._take_results is not None and self._results.is_complete:
+            self._take_results(self._results.known, self._decision.layout.primary(0) == self._rank)
+
+    def _run_generations(self) -> int:
         decision = self._decision
         history = decision.history
         while True:
@@ -234,9 +256,8 @@ class Worker:
         activity, code, fast_commit = marked_activity(frame), frame.f_code, self._fast_commit
         if code is Worker._compute.__code__ and self._runner.running is None:
             awaited = self._runner.awaited() if in_detail else []
-            source = next(
-                (one.source for one in awaited if self._decision.layout.primary(one.source) != self._rank), None
-            )
+            sources = (one.source for one in awaited if isinstance(one, ChannelId))
+            source = next((task for task in sources if self._decision.layout.primary(task) != self._rank), None)
             return Doing("waiting", OTHERS if source is None else f"task {source}")
         if code is Worker._run_epochs.__code__ and self._is_committing and fast_commit is not None:
             activity = "computing" if was_held else "waiting" if fast_commit.has_finished else "saving"
@@ -260,6 +281,12 @@ class Worker:
             self._transport.adopt(decision.generation)
         self._composing.adopt(decision)
         self._messenger.adopt(decision, self._composing.routes.to)
+        if self._collectives is not None:
+            self._collectives.adopt(decision, self._composing.routes.to)
+        self._results.adopt(decision)
+        self._awaits_results = False
+        if self._results.known:
+            self._queue.append((self._pass_results_on, ()))
         actions = self._member.adopt(decision, history, self._snapshots.held())
         if self._transport is not None:
             self._transport.deliver_early()
@@ -498,10 +525,26 @@ class Worker:
         self._control.finishing()
         self._replicas.may_ask = False
         if trace.hook is not None:
-            tasks = set(action.tasks)
+            tasks = set(action.tasks) - self._results.known.keys()
             trace.hook("exit", (self._member.generation, [one for one in self._replicas if one.id in tasks]))
             trace.hook("commit.exiting", None)
-        self._replicas.exit(action.tasks)
+        results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
+        if self._take_results is None:
+            return self._member.exited()
+        self._results.add(results)
+        self._awaits_results = True
+        return self._pass_results_on()
+
+    def _on_results(self, data: bytes) -> RankActions:
+        self._results.receive(data)
+        return self._pass_results_on() if self._member.phase is not RankPhase.AWAY else ()
+
+    def _pass_results_on(self) -> RankActions:
+        """Send results on, and tell the member that the tasks have exited once this rank has the results of all."""
+        self._results.pass_on()
+        if not (self._awaits_results and self._results.is_complete):
+            return ()
+        self._awaits_results = False
         return self._member.exited()
 
     def _mark_over(self, action: do.MarkOver) -> None:
@@ -523,6 +566,9 @@ class Worker:
         kind = _TOPICS[topic]
         if topic in _COMPOSING:
             self._composing.receive(source, kind, epoch, data)
+            return
+        if kind is Topic.RESULTS:  # never at once: passing them on may wait
+            self._queue.append((self._on_results, (data,)))
             return
         if kind is Topic.FENCED:
             self._control.fenced(source)

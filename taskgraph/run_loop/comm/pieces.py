@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.protocol.reduction_tree import by_host, middle_of
 from taskgraph.run_loop.comm.buffers import check_buffers
-from taskgraph.run_loop.comm.collectives import Members, RankTree, by_host, middle_of
+from taskgraph.run_loop.comm.collectives import Members, RankTree
 from taskgraph.run_loop.comm.operations import Combine
 
 VERY_LONG = 1 << 20

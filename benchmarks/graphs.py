@@ -1,0 +1,118 @@
+"""Measure graph programs on two ranks, each against the same work written by hand in mpi4py, in the same processes.
+
+    python benchmarks/graphs.py [KEY ...]
+
+Keys choose the rows that begin so. Each row alternates three times between mpi4py and a job with default options. A
+time is the mean over all steps but the first quarter, so that it includes the snapshots; the ratio is the median of
+the three. The rows whose work is sleep run in a second launch, over TCP on the loopback, as between hosts.
+"""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
+from typing import NamedTuple
+
+import graph_programs as programs
+from launch import report
+
+import taskgraph as tg
+from taskgraph.testing import mpirun
+
+ROUNDS = 3
+TWO_HOSTS = {"backups": 1, "ranks_per_host": 1}
+TCP = {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
+
+
+class Row(NamedTuple):
+    key: str
+    what: str
+    program: programs.Program
+    steps: int
+    options: dict | None = None
+
+
+def rows_in_memory(comm):
+    ring, allreduce, server = programs.Ring, programs.Allreduce, programs.Server
+    yield Row("epoch", "64 bytes between two tasks", ring(comm, 1), 50_000)
+    yield Row("epoch_on_commit", "... and a call of on_commit", ring(comm, 1, calls=True), 50_000)
+    yield Row("epoch_backup", "... with a backup", ring(comm, 1), 30_000, TWO_HOSTS)
+    yield Row("epoch_lists", "... with channels named by lists", ring(comm, 1, lists=True), 50_000)
+    yield Row("epoch_rng", "... with ctx.rng", ring(comm, 1, draws=True), 50_000)
+    yield Row("tasks", "64 bytes between 256 tasks on each rank", ring(comm, 256), 1500)
+    yield Row("tasks_backup", "... with a backup", ring(comm, 256), 1500, TWO_HOSTS)
+    yield Row("allreduce_2", "all-reduce of 4 MiB, 2 tasks", allreduce(comm, 2, copy=False), 300)
+    yield Row("allreduce_2_copies", "... with copies", allreduce(comm, 2, copy=True), 300)
+    yield Row("allreduce_16", "all-reduce of 4 MiB, 16 tasks", allreduce(comm, 16, copy=False), 100)
+    yield Row("allreduce_16_copies", "... with copies", allreduce(comm, 16, copy=True), 60)
+    yield Row("broadcast", "1 MiB of weights to 32 tasks", programs.Broadcast(comm, 32), 2000)
+    yield Row("sparse", "256 rows of a table of 64 MiB change", server(comm), 30_000)
+    yield Row("sparse_backup", "... with a backup", server(comm), 30_000, TWO_HOSTS)
+
+
+def rows_over_tcp(comm):
+    pipeline = programs.Pipeline
+    yield Row("pipeline_8", "a pipeline of 8 stages, 16 micro-batches", pipeline(comm, 8, 16, 0.004, 8), 5)
+    yield Row("pipeline_2", "2 stages, 4 micro-batches of 1 MiB", pipeline(comm, 2, 4, 0.05, 1 << 20), 5)
+
+
+def mean_s(marks):
+    first = len(marks) // 4
+    return (marks[-1] - marks[first]) / (len(marks) - 1 - first)
+
+
+def by_hand(comm, row):
+    marks = []
+    comm.Barrier()
+    for step in range(row.steps):
+        marks.append(time.perf_counter())
+        row.program.by_hand(step)
+    return mean_s(marks)
+
+
+def as_graph(row):
+
+    job = tg.Job("bench", row.program.tasks, epochs=row.steps, progress="off", waiting="spin", **(row.options or {}))
+    job.set_task_builder(row.program.build)
+    if job.start():
+        sys.exit(1)
+    return mean_s(job.results[0])
+
+
+def measure(rows):
+    from mpi4py import MPI
+
+    comm, figures = MPI.COMM_WORLD, {}
+    for row in rows(comm):
+        if not row.key.startswith(tuple(sys.argv[1:]) or ""):
+            continue
+        pairs = [(by_hand(comm, row), as_graph(row)) for _ in range(ROUNDS)]
+        hand_s, ours_s = sorted(pairs, key=lambda pair: pair[1] / pair[0])[ROUNDS // 2]
+        ratios = [ours / hand for hand, ours in pairs]
+        figures[row.key] = round(statistics.median(ratios), 2)
+        if comm.rank == 0:
+            times = f"{1e6 * ours_s:10.1f} us, mpi4py {1e6 * hand_s:9.1f} us"
+            print(f"{row.what:<44}{times}, {figures[row.key]:.2f} ({min(ratios):.2f} to {max(ratios):.2f})", flush=True)
+    if comm.rank == 0:
+        report(figures)
+
+
+def main():
+    figures = {}
+    for network in ({}, TCP):
+        environ = os.environ | network | {"OMP_NUM_THREADS": "1", "OMPI_MCA_mpi_yield_when_idle": "0"}
+        done = subprocess.run(mpirun.command(2, sys.argv), env=environ, stdout=subprocess.PIPE, text=True, timeout=1800)
+        done.check_returncode()
+        *lines, last = done.stdout.splitlines()
+        print(*lines, sep="\n", flush=True)
+        figures |= json.loads(last)
+    report(figures)
+
+
+if __name__ == "__main__":
+    if "OMPI_COMM_WORLD_RANK" in os.environ:
+        measure(rows_over_tcp if TCP.items() <= os.environ.items() else rows_in_memory)
+    else:
+        main()

@@ -1,0 +1,45 @@
+from collections.abc import Callable
+from typing import Any, final
+
+from taskgraph._native.channel import InboundChannel, OutboundChannel, Port
+from taskgraph._native.graph_runner import GraphRunner, Relay
+from taskgraph.ids import CollectiveId, TaskId
+from taskgraph.protocol.collective_plan import CollectivePlan
+
+@final
+class Result: ...
+
+@final
+class Part(Relay): ...
+
+@final
+class Collective:
+    def __init__(
+        self,
+        runner: GraphRunner,
+        id: CollectiveId,
+        key: int,
+        plan: CollectivePlan,
+        way: Callable[[TaskId], Port | None],
+    ) -> None: ...
+
+@final
+class CollectiveIn(InboundChannel):
+    def get(self, copy: bool = True) -> Any: ...
+
+@final
+class CollectiveOut(OutboundChannel): ...
+
+@final
+class CollectiveChannel:
+    function: Callable[[Any, Any], Any] | None
+
+    @property
+    def id(self) -> CollectiveId: ...
+    @property
+    def inbound(self) -> InboundChannel | None: ...
+    @property
+    def outbound(self) -> OutboundChannel | None: ...
+    def __init__(
+        self, runner: GraphRunner, id: CollectiveId, key: int, task: TaskId, find: Callable[[CollectiveId], Collective]
+    ) -> None: ...

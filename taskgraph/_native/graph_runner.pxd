@@ -1,0 +1,39 @@
+"""The runner of a graph's processors."""
+
+from libc.stdint cimport int64_t, uint64_t
+from numpy cimport ndarray
+
+from taskgraph._native.channel cimport EpochRunner, OutboundChannel
+
+cdef class Relay:
+    """Takes a value of another rank that is for no processor: a part of a collective."""
+    cdef object __weakref__
+    cdef int take(self, object value) except -1
+
+cdef class GraphRunner(EpochRunner):
+    cdef object relays          # key -> Relay, weakly: a collective lives as long as a task remembers it
+    cdef bint has_relays
+    cdef object arrivals        # (relay, value), to be taken between two processors
+    # the order of work
+    cdef bint is_coarse         # the processors of the last epoch were long enough for their order to matter
+    cdef bint is_composed       # all tasks have composed this epoch
+    cdef int64_t busy_ns        # time in this epoch without its waits
+    cdef dict orders            # fingerprint -> (priorities, positions)
+    cdef list priorities        # by task and index; None: the tasks run one after the other
+    cdef list positions         # by priority, the position of the task
+    cdef list heap              # the priorities of the processors that have their values
+    # one array for several channels
+    cdef ndarray fanned         # it waits for more channels; None: none does
+    cdef dict fan_keys          # Port -> the keys of these channels
+    cdef int fan_puts           # number of puts of the running processor into channels that may share a value
+    cdef dict aliases           # (key, epoch) -> the other channels that get the array of this one
+
+    cdef int add_relay(self, uint64_t key, Relay relay) except -1
+    cdef int take_arrivals(self) except -1
+    cdef int choose_order(self) except -1
+    cdef int run_in_order(self) except -1
+    cdef int offer(self, Py_ssize_t position) except -1
+    cdef void enter_transport(self) noexcept
+    cdef int leave_transport(self) except -1
+    cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1
+    cdef int send_fanned(self) except -1

@@ -1,0 +1,248 @@
+"""The runner of a graph's processors. It adds to `EpochRunner` what keeps other ranks from waiting.
+
+- Where processors are long, those that another rank waits for run first (`taskgraph.protocol.priorities`). Short ones
+  run task by task, since any other order would cost more than it saves.
+- While a processor computes, the transport may move large values in a thread of its own.
+- An array that a processor puts for several tasks of one rank travels there once.
+- The parts of collectives are handed to their relays between two processors, and never within a wait of the transport.
+"""
+
+from libc.string cimport memcmp
+cimport numpy as cnp
+
+from taskgraph._native.channel cimport Port, Processor
+from taskgraph._native.clock cimport now_ns
+from taskgraph._native.combining cimport is_dense
+from taskgraph._native.message cimport PIECEWISE_BYTES, copied
+
+from collections import Counter, deque
+from heapq import heappop, heappush
+from weakref import WeakValueDictionary
+
+from taskgraph.protocol.priorities import Links, by_priority
+
+cnp.import_array()
+
+cdef enum:
+    COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
+    MOST_ORDERED = 4096     # more processors run task by task
+    MOST_ORDERS = 64        # for so many graphs the order is remembered
+    MOST_ALIASES = 256      # so many keys fit into an eager message, which no payload overtakes
+
+
+class Aliases(tuple):
+    """Comes before an array on its channel: the keys of the other channels that get this array."""
+
+    __slots__ = ()
+
+
+cdef class Relay:
+    cdef int take(self, object value) except -1:
+        raise NotImplementedError
+
+
+cdef class GraphRunner(EpochRunner):
+    """The `EpochRunner` of a graph program."""
+
+    def __cinit__(self):
+        self.relays, self.arrivals = WeakValueDictionary(), deque()
+        self.orders, self.heap, self.fan_keys, self.aliases = {}, [], {}, {}
+        self.is_coarse = True
+
+    cpdef begin(self, int64_t number):
+        """Enter an epoch."""
+        if self.busy_ns:
+            self.is_coarse = self.busy_ns >= COARSE_NS * self.count
+        self.busy_ns, self.is_composed = 0, False
+        EpochRunner.begin(self, number)
+
+    cpdef run(self):
+        """Run every processor of this rank that has not run yet."""
+        self.is_composed, self.priorities = True, None
+        if self.is_coarse and self.transport is not None and len(self.tasks) > 1 and self.count <= MOST_ORDERED:
+            self.choose_order()
+        EpochRunner.run(self)
+
+    def close(self):
+        """Drop all values and processors, and all that depends on where tasks run."""
+        EpochRunner.close(self)
+        self.relays, self.has_relays, self.fanned, self.busy_ns = WeakValueDictionary(), False, None, 0
+        for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases):
+            pending.clear()
+
+    # ---- values that arrive ----
+
+    cdef int add_relay(self, uint64_t key, Relay relay) except -1:
+        """Let a relay take the values with a key. That of this epoch may have arrived."""
+        self.relays[key], self.has_relays = relay, True
+        if (key, self.number) in self.early:
+            self.arrivals.append((relay, self.early.pop((key, self.number))))
+        return 0
+
+    cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
+        if type(value) is Aliases:
+            self.aliases[key, epoch] = value
+            return 0
+        if self.aliases:
+            for other in self.aliases.pop((key, epoch), ()):
+                EpochRunner.deliver(self, other, epoch, copied(value))
+        if self.has_relays and epoch == self.number and self.find(key) is None:
+            relay = self.relays.get(key)
+            if relay is not None:
+                self.arrivals.append((relay, value))
+                return 0
+        return EpochRunner.deliver(self, key, epoch, value)
+
+    cdef int take_arrivals(self) except -1:
+        cdef Relay relay
+        while self.arrivals:
+            relay, value = self.arrivals.popleft()
+            relay.take(value)
+        return 0
+
+    # ---- the order of work ----
+
+    cdef int run_until(self, Py_ssize_t stop) except -1:
+        cdef int64_t start
+        if self.transport is None:
+            return EpochRunner.run_until(self, stop)
+        if self.is_coarse and not self.is_composed:     # the order needs the whole graph
+            return 0
+        start = now_ns()
+        if self.is_composed and self.priorities is not None:
+            self.run_in_order()
+        else:
+            EpochRunner.run_until(self, stop)
+            while self.has_relays and self.arrivals:
+                self.take_arrivals()
+                EpochRunner.run_until(self, stop)
+        self.busy_ns += now_ns() - start
+        return 0
+
+    cdef int choose_order(self) except -1:
+        if self.fingerprint not in self.orders:
+            if len(self.orders) >= MOST_ORDERS:
+                self.orders.clear()
+            places = by_priority([[links_of(processor) for processor in processors] for processors in self.tasks])
+            priorities = [[0] * len(processors) for processors in self.tasks]
+            for priority, (position, index) in enumerate(places):
+                priorities[position][index] = priority
+            self.orders[self.fingerprint] = priorities, [position for position, _ in places]
+        self.priorities, self.positions = self.orders[self.fingerprint]
+        return 0
+
+    cdef int run_in_order(self) except -1:
+        """Run the most urgent processor that has its values, until there is none."""
+        cdef Py_ssize_t position
+        while self.visited < len(self.tasks):
+            self.graphs[self.visited].next = 0
+            self.visited += 1
+            self.offer(self.visited - 1)
+        while True:
+            self.take_arrivals()
+            while self.ready:
+                self.offer((<Processor>self.ready.popleft()).task_index)
+            if not self.heap:
+                return 0
+            position = self.positions[heappop(self.heap)]
+            self.fire(self.tasks[position][self.graphs[position].next])
+            self.finished += 1
+            self.graphs[position].next += 1
+            self.offer(position)
+            while (self.heap or self.ready) and self.transport.poll():
+                pass
+
+    cdef int offer(self, Py_ssize_t position) except -1:
+        """Let the next processor of a task compete, if it has its values."""
+        cdef Py_ssize_t index = self.graphs[position].next
+        cdef list processors = self.tasks[position]
+        if index < len(processors) and self.has_values(processors[index]):
+            heappush(self.heap, self.priorities[position][index])
+        return 0
+
+    # ---- transfers during a processor ----
+
+    cdef int fire(self, Processor processor) except -1:
+        self.fan_puts = 0
+        self.leave_transport()
+        try:
+            return EpochRunner.fire(self, processor)
+        finally:
+            self.enter_transport()
+
+    cdef void enter_transport(self) noexcept:
+        if self.transport is not None:
+            self.transport.enter()
+
+    cdef int leave_transport(self) except -1:
+        return 0 if self.transport is None else self.transport.leave()
+
+    cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1:
+        self.enter_transport()
+        try:
+            if outbound.siblings:
+                return self.fan_out(outbound, value, copy)
+            return EpochRunner.send(self, outbound, value, copy)
+        finally:
+            self.leave_transport()
+
+    # ---- one array for several channels ----
+
+    cdef int prepare(self, Processor processor, way) except -1:
+        """Also find the out channels that share their tag and their way with another one."""
+        cdef OutboundChannel outbound
+        cdef list siblings = []
+        EpochRunner.prepare(self, processor, way)
+        if len(processor.outs) > 1:
+            ways = [(outbound.port, outbound.tag) for outbound in processor.outs]
+            counts = Counter(ways)
+            siblings = [end for end, one in zip(processor.outs, ways) if one[0] is not None and counts[one] > 1]
+        for outbound in processor.outs:
+            outbound.siblings = 0
+        for outbound in siblings:
+            outbound.siblings = <int>len(siblings)
+        return 0
+
+    cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1:
+        """Hold a large array back as long as further channels get the same content."""
+        if not is_dense(value) or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES:
+            EpochRunner.send(self, outbound, value, copy)
+        else:
+            if self.fanned is None or not are_equal(self.fanned, <ndarray>value):
+                self.send_fanned()
+                self.fanned = copied(<ndarray>value) if copy else value
+            self.fan_keys.setdefault(outbound.port, []).append(outbound.key)
+        self.fan_puts += 1
+        return self.send_fanned() if self.fan_puts >= outbound.siblings else 0
+
+    cdef int send_fanned(self) except -1:
+        cdef Port port
+        cdef list keys
+        if self.fanned is None:
+            return 0
+        fanned, fan_keys, self.fanned, self.fan_keys = self.fanned, self.fan_keys, None, {}
+        for port, keys in fan_keys.items():
+            for first in range(0, len(keys), MOST_ALIASES):
+                if first + 1 < len(keys):
+                    port.send(keys[first], self.number, Aliases(keys[first + 1:first + MOST_ALIASES]), True)
+                port.send(keys[first], self.number, fanned, False)
+                if self.hook is not None:
+                    self.hook("send.put", None)
+        return 0
+
+
+cdef object links_of(Processor processor):
+    cdef OutboundChannel outbound
+    cdef bint is_goal = False
+    for outbound in processor.outs:
+        is_goal = is_goal or outbound.leaves_rank()
+    return Links([end.key for end in processor.ins], [end.key for end in processor.outs], is_goal)
+
+
+cdef bint are_equal(ndarray one, ndarray other):
+    """Return True if two dense arrays would arrive as the same."""
+    return one is other or (
+        cnp.PyArray_SAMESHAPE(one, other) and cnp.PyArray_DESCR(one) == cnp.PyArray_DESCR(other)
+        and cnp.PyArray_IS_C_CONTIGUOUS(one) == cnp.PyArray_IS_C_CONTIGUOUS(other)
+        and memcmp(cnp.PyArray_DATA(one), cnp.PyArray_DATA(other), cnp.PyArray_NBYTES(one)) == 0
+    )

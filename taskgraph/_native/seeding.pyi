@@ -1,0 +1,13 @@
+from typing import Any, final
+
+import numpy as np
+
+@final
+class EpochSeed:
+    def generate_state(self, n_words: int, dtype: Any = ...) -> Any: ...
+    def __getattr__(self, name: str) -> Any: ...
+
+@final
+class EpochGenerators:
+    def __init__(self, seed: int, task: int) -> None: ...
+    def of_epoch(self, epoch: int) -> np.random.Generator: ...

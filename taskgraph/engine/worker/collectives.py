@@ -1,0 +1,52 @@
+"""The collectives that the tasks of a rank take part in. Their plans belong to one layout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from hashlib import blake2b
+from weakref import WeakValueDictionary
+
+from taskgraph._native.channel import Port
+from taskgraph._native.collective import Collective, CollectiveChannel
+from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.ids import CollectiveId, Rank, TaskId
+from taskgraph.protocol.collective_plan import CollectivePlan, plan
+from taskgraph.protocol.decision import Decision
+
+_PLANS = 256
+"""So many plans are remembered. Collectives that differ only in their tags share one."""
+
+
+@lru_cache(_PLANS)
+def _key_of(collective: CollectiveId) -> int:
+    return int.from_bytes(blake2b(repr(collective).encode(), digest_size=8).digest(), "little")
+
+
+class Collectives:
+    """Makes the ends of collectives for the tasks of a rank, and connects them in each generation."""
+
+    def __init__(self, rank: Rank, runner: GraphRunner) -> None:
+        self._rank, self._runner = rank, runner
+
+    def adopt(self, decision: Decision, way: Callable[[TaskId], Port | None]) -> None:
+        """Enter a generation. `way` returns the connection to a task, or None for a task of this rank."""
+        self._decision, self._way = decision, way
+        self._running: WeakValueDictionary[CollectiveId, Collective] = WeakValueDictionary()
+        self._plan = lru_cache(_PLANS)(self._make_plan)
+
+    def channel(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
+        """Return the ends that a task has of a collective. They outlive layouts."""
+        return CollectiveChannel(self._runner, collective, _key_of(collective), task, self._find)
+
+    def _find(self, collective: CollectiveId) -> Collective:
+        found = self._running.get(collective)
+        if found is None:
+            work = self._plan(collective._replace(tag=""))
+            found = Collective(self._runner, collective, _key_of(collective), work, self._way)
+            self._running[collective] = found
+        return found
+
+    def _make_plan(self, collective: CollectiveId) -> CollectivePlan:
+        ranks = [replicas[0] for replicas in self._decision.layout.replicas]
+        return plan(collective, ranks, self._decision.host_of, self._rank)

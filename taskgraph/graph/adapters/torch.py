@@ -1,0 +1,79 @@
+"""Tensors as values. PyTorch's own pickle has the whole storage of a view, and copies it several times."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+TYPES = (torch.Tensor, torch.nn.Parameter)
+
+_ALIGNMENT = 64
+"""That of PyTorch's own memory. The rounding of some kernels depends on it, so it must not depend on the way."""
+
+
+def reduce(tensor: Any) -> Any:
+    """Reduce a tensor for pickle to its own bytes, as an array, which travels outside the pickle."""
+    if not _is_plain(tensor):
+        return tensor.__reduce_ex__(5)
+    order = _order_in_memory(tensor)
+    dense = tensor.detach().resolve_conj().resolve_neg().permute(order).cpu().contiguous()
+    data = dense.reshape(-1).as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
+    is_parameter = type(tensor) is torch.nn.Parameter
+    form = tensor.dtype, tuple(dense.shape), order, _device_name(tensor.device), tensor.requires_grad, is_parameter
+    return _rebuild, (data, *form)
+
+
+def copy(tensor: Any) -> Any:
+    """Return what would arrive of a tensor, for a task of the same process; None if only its pickle tells."""
+    if type(tensor) is not torch.Tensor or not _is_plain(tensor):
+        return None
+    order = _order_in_memory(tensor)
+    dense = tensor.detach().permute(order).clone(memory_format=torch.contiguous_format)
+    return dense.permute(_inverse(order)).detach().requires_grad_(tensor.requires_grad)
+
+
+def _is_plain(tensor: Any) -> bool:
+    is_special = tensor.is_quantized or tensor.is_nested or tensor.is_meta or vars(tensor)
+    return tensor.layout is torch.strided and not is_special
+
+
+def _order_in_memory(tensor: Any) -> list[int]:
+    """Return the axes from the slowest to the fastest, as for a transposed matrix or an image with channels last."""
+    axes = list(range(tensor.dim()))
+    if tensor.is_contiguous():
+        return axes
+    order = sorted(axes, key=lambda axis: -tensor.stride(axis))
+    return order if tensor.permute(order).is_contiguous() else axes
+
+
+def _inverse(order: list[int]) -> list[int]:
+    return sorted(range(len(order)), key=order.__getitem__)
+
+
+def _device_name(device: Any) -> str:
+    """Return a name under which each process finds its own current device, and any other one by its number."""
+    if device.type == "cpu" or device.index == torch.get_device_module(device.type).current_device():
+        return str(device.type)
+    return str(device)
+
+
+def _rebuild(
+    data: NDArray[np.uint8],
+    dtype: Any,
+    shape: tuple[int, ...],
+    order: list[int],
+    device: str,
+    requires_grad: bool,
+    is_parameter: bool,
+) -> Any:
+    if not data.size:
+        dense = torch.empty(shape, dtype=dtype)
+    elif data.ctypes.data % _ALIGNMENT:
+        dense = torch.from_numpy(data).clone().view(dtype).reshape(shape)
+    else:
+        dense = torch.from_numpy(data).view(dtype).reshape(shape)
+    tensor = dense.to(device).permute(_inverse(order)).detach()
+    return torch.nn.Parameter(tensor, requires_grad) if is_parameter else tensor.requires_grad_(requires_grad)

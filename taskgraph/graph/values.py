@@ -1,0 +1,41 @@
+"""The codec of a graph: that of all tasks, with the adapters for the libraries that the program has imported."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from taskgraph.tasks.codec import Codec
+
+_LIBRARIES = ("torch",)
+"""Each has a module in `taskgraph.graph.adapters`, with its `TYPES`, and the functions `reduce` and `copy`."""
+
+
+class GraphCodec(Codec):
+    """Turns the values of a graph into frames, and back."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._unseen: tuple[str, ...] = _LIBRARIES
+        self._adapters: dict[type, ModuleType] = {}
+
+    def reducers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the functions that reduce objects for pickle, by type."""
+        return super().reducers() | {cls: adapter.reduce for cls, adapter in self._loaded_adapters().items()}
+
+    def copy(self, value: object) -> object:
+        """Return an equal object that shares no mutable data with `value`."""
+        adapter = self._adapters.get(type(value))
+        copied = None if adapter is None else adapter.copy(value)
+        return super().copy(value) if copied is None else copied
+
+    def _loaded_adapters(self) -> dict[type, ModuleType]:
+        for library in self._unseen:
+            if library in sys.modules:
+                adapter = importlib.import_module(f"taskgraph.graph.adapters.{library}")
+                self._adapters |= dict.fromkeys(adapter.TYPES, adapter)
+                self._unseen = tuple(other for other in self._unseen if other != library)
+        return self._adapters

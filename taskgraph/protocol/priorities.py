@@ -1,0 +1,43 @@
+"""The order in which a rank prefers its processors: first what another rank waits for.
+
+A processor that sends to another rank is a *goal*. The goals come in the order in which their tasks have composed them,
+each right after the processors of this rank that it needs. So a micro-batch passes through all stages of a rank before
+the next one begins, and the tasks at the edge of a block send their halos before the inner ones compute.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, TypeAlias
+
+Place: TypeAlias = tuple[int, int]
+"""A processor: the position of its task on the rank, and its index in the order of composition."""
+
+
+class Links(NamedTuple):
+    """The keys of the in and out channels of a processor, and whether it sends to another rank."""
+
+    ins: Sequence[int]
+    outs: Sequence[int]
+    is_goal: bool
+
+
+def by_priority(tasks: Sequence[Sequence[Links]]) -> list[Place]:
+    """Return all processors of a rank, the most urgent first. Without a cycle, each comes after those that it needs."""
+    places = sorted(
+        ((task, index) for task, processors in enumerate(tasks) for index in range(len(processors))),
+        key=lambda place: (not tasks[place[0]][place[1]].is_goal, place[1], place[0]),
+    )
+    senders = {key: (task, index) for task, index in places for key in tasks[task][index].outs}
+    order: dict[Place, None] = {}
+    entered: set[Place] = set()
+    stack = places[::-1]
+    while stack:
+        task, index = place = stack[-1]
+        if place in entered:
+            order.setdefault(stack.pop())
+            continue
+        entered.add(place)
+        needed = [senders[key] for key in reversed(tasks[task][index].ins) if key in senders]
+        stack += [one for one in (*needed, *[(task, index - 1)] * (index > 0)) if one not in entered]
+    return list(order)
