@@ -48,8 +48,8 @@ def rows_in_memory(comm):
     yield Row("allreduce_16", "all-reduce of 4 MiB, 16 tasks", allreduce(comm, 16, copy=False), 100)
     yield Row("allreduce_16_copies", "... with copies", allreduce(comm, 16, copy=True), 60)
     yield Row("broadcast", "1 MiB of weights to 32 tasks", programs.Broadcast(comm, 32), 2000)
-    yield Row("sparse", "256 rows of a table of 64 MiB change", server(comm), 30_000)
-    yield Row("sparse_backup", "... with a backup", server(comm), 30_000, TWO_HOSTS)
+    yield Row("sparse", "256 rows of a table of 64 MiB change", server(comm), 15_000)
+    yield Row("sparse_backup", "... with a backup", server(comm), 15_000, TWO_HOSTS)
 
 
 def rows_over_tcp(comm):
@@ -103,11 +103,15 @@ def main():
     figures = {}
     for network in ({}, TCP):
         environ = os.environ | network | {"OMP_NUM_THREADS": "1", "OMPI_MCA_mpi_yield_when_idle": "0"}
-        done = subprocess.run(mpirun.command(2, sys.argv), env=environ, stdout=subprocess.PIPE, text=True, timeout=1800)
-        done.check_returncode()
-        *lines, last = done.stdout.splitlines()
-        print(*lines, sep="\n", flush=True)
-        figures |= json.loads(last)
+        command = ["timeout", "1800", *mpirun.command(2, sys.argv)]
+        with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as ranks:
+            for line in ranks.stdout:
+                if line.startswith("{"):
+                    figures |= json.loads(line)
+                else:
+                    print(line, end="", flush=True)
+        if ranks.returncode:
+            sys.exit(ranks.returncode)
     report(figures)
 
 

@@ -102,6 +102,15 @@ cdef class _Repeats:
         known = self.channels(OUTBOUND, task, tag)
         return known if known is not None else Context.outbound(self, task, tag)
 
+    def _collective(self, kind, tag, among, root, op):
+        cdef PyObject* found = NULL
+        if (op is None or type(op) is str) and (among is None or type(among) is range) and type(tag) in (str, int):
+            found = PyDict_GetItemWithError(self._outbound, (kind, tag, among, root if type(root) is int else None, op))
+        if found is not NULL:
+            return <object>found
+        self.may_differ = True
+        return Context._collective(self, kind, tag, among, root, op)
+
     cdef object channels(self, Call call, task, tag):
         """Return the channel, or a list of channels, that was returned for these arguments before, or None."""
         cdef bint is_list = type(task) is list or type(task) is range   # the next call has another object
