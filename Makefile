@@ -11,7 +11,7 @@
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint and zarr
 #     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
-#     trainers-test    tg.protect with transformers, Lightning and Keras
+#     trainers-test    tg.protect with transformers, Lightning, Keras, ignite and Stable-Baselines3
 #     science-test     OpenMM, ASE, emcee, Devito, FiPy and REBOUND
 #     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
 #     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
@@ -126,8 +126,9 @@ outputs-test: build $(VENV)/.extra-test
 	$(PYTEST) -m '' tests/outputs/test_outputs_of_libraries.py
 
 trainers-test: build $(VENV)/.torch
-	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*'
-	python -m pytest tests/libraries -k 'trainer or transformers or keras'
+	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*' \
+	    'pytorch-ignite==0.5.*' 'stable_baselines3==2.9.*'
+	python -m pytest tests/libraries -k 'trainer or transformers or lightning or keras or ignite or baselines'
 
 science-test: build $(VENV)/.extra-test
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*'

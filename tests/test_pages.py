@@ -142,6 +142,15 @@ solver = tg.protect(Solver(), name="solver", checkpoint="saved")
 solver.solve(100)
 assert (solver.time, solver.callbacks) == (100, [])
 """,
+    "libraries.md: for part in tg.steps(100):": """
+class Solver:
+    done = 0
+    def run(self, steps):
+        self.done += steps
+solver = Solver()
+BLOCK
+assert solver.done == 10_000
+""",
     "libraries.md: def adapt():": """
 import pathlib
 pathlib.Path("mysolver.py").write_text('''

@@ -7,11 +7,13 @@ one that loads the items of a loop. It may import `outputs`, and all layers belo
 from taskgraph.adapters import arrays, loaders
 from taskgraph.state.adapter import Generators, Holding, OpenFile, Tracker, instances_of, when_steps_begin, within
 from taskgraph.state.attributes import attributes_of, named, set_attributes
+from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.digest import checksum
 from taskgraph.state.for_adapters import (
     Numbers,
     declare,
     declare_package,
+    declare_parts,
     not_protected,
     register_files,
     register_generators,
@@ -34,17 +36,20 @@ __all__ = [
     "Checked",
     "Generators",
     "Holding",
+    "IfPossible",
     "Kind",
     "Numbers",
     "OpenFile",
     "Parts",
     "Reduced",
     "Tracker",
+    "Unsaved",
     "arrays",
     "attributes_of",
     "checksum",
     "declare",
     "declare_package",
+    "declare_parts",
     "imported",
     "instances_of",
     "is_of_program",

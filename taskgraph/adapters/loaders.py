@@ -1,5 +1,6 @@
 """For a library that loads the items of a loop: a resume goes on at the saved item, and loads none again."""
 
+from taskgraph.resume.last_item import checksum_of_item
 from taskgraph.state.adapter import Cursor
 from taskgraph.state.for_adapters import lacks_position, register_cursor
 from taskgraph.state.sources import SourceParts, innermost
@@ -7,6 +8,7 @@ from taskgraph.state.sources import SourceParts, innermost
 __all__ = [
     "Cursor",
     "SourceParts",
+    "checksum_of_item",
     "innermost",
     "lacks_position",
     "register_cursor",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from taskgraph.outputs.records import FINDS, MAKES, START, Change, rebased
@@ -16,6 +17,11 @@ _COMPANIONS = "-journal", "-wal"
 def is_companion(path: str) -> bool:
     """Return whether a file belongs to another one, whose library makes and removes it as it likes."""
     return path.endswith(_COMPANIONS)
+
+
+def may_vanish(path: str) -> bool:
+    """Return whether a file is a companion, or a temporary one of Rust, which renames it by a raw system call."""
+    return is_companion(path) or re.fullmatch(r"(.*/)?\.tmp[A-Za-z0-9]{6}", path) is not None
 
 
 def _main_file(path: str) -> str:

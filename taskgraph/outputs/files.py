@@ -28,6 +28,7 @@ from taskgraph.outputs.places import JournalPlaces
 from taskgraph.outputs.recorder import PAUSED, FileRecorder
 from taskgraph.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, Progress, is_within
 from taskgraph.outputs.relocation import Relocation
+from taskgraph.outputs.reopening import connect_restored
 from taskgraph.outputs.report import FileReport, listed, shown
 from taskgraph.outputs.scope import scope
 from taskgraph.outputs.syncing import Syncer
@@ -459,7 +460,10 @@ class OutputFiles:
             contents = {move.path(path): one for path, one in contents.items()}
         with suppress(UsageError):
             self.flush()
+        moved: Callable[[str], str] = move.path if move else str
         if not self._config.outputs:
+            with self._unrecorded():
+                connect_restored(moved)
             return
         mark = OutputMark(self._root) if saved is None else saved
         self.mark = mark._replace(root=self._root, journal=mark.journal or self._new_journal)
@@ -485,7 +489,12 @@ class OutputFiles:
             offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
             self._drop(names)
-            if unopened := self._held.not_open_again(mark.positions, names):
+            reopened = connect_restored(moved)
+            if others := [path for path, is_back in reopened.items() if not is_back and path not in stay]:
+                self.report.warn(
+                    f"a step had left {listed(others)} open, which has not gone back: it goes on at its end"
+                )
+            if unopened := self._held.not_open_again(mark.positions, names) - reopened.keys():
                 self.report.warn(
                     f"a step had left {listed(unopened)} open: if a later one opens it anew, that may empty it. Open "
                     "it before the loop"

@@ -195,7 +195,7 @@ class _History:
             if not (path in touched or is_output) or (now.is_moved and path.startswith("/")):
                 continue
             if (status := now.status(path)) is None:
-                why = reasons.MISSING if standing.exists and not consistency.is_companion(path) else ""
+                why = reasons.MISSING if standing.exists and not consistency.may_vanish(path) else ""
             else:
                 why = standing.disturbance(status[0], None if now.is_copy else status[1])
             if why:

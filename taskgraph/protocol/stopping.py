@@ -184,11 +184,17 @@ class Stop:
         return f"rank {self._request.rank} was told to end the job: {self._request.why}"
 
 
+NO_STEP = "the start of its loop"
+"""What a `Locate` returns for a boundary before which no step was made."""
+
+
 def _saved(checkpoint: Name, locate: Locate) -> str:
-    where = locate(checkpoint.boundary)
+    if (where := locate(checkpoint.boundary)) == NO_STEP:
+        return f"no step is saved, and the next run of this name begins at {where}"
     return f"the checkpoint is complete, and the next run of this name resumes from it, at {where}"
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:
     """Say what a job has saved that ends because of an error."""
-    return f"the work so far is saved: {_saved(checkpoint, locate)}; resume='never' starts afresh"
+    work = "" if locate(checkpoint.boundary) == NO_STEP else "the work so far is saved: "
+    return f"{work}{_saved(checkpoint, locate)}; resume='never' starts afresh"

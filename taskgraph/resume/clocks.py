@@ -6,6 +6,7 @@ for its own running time. Variables are told by their values, so it does not mat
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -26,6 +27,17 @@ _LEAST_UPTIME_S = time.monotonic() / 2
 
 _CLOCKS = [(clock, clock()) for clock in (time.time, time.time_ns, time.monotonic, time.monotonic_ns)]
 """Each clock, and what it showed when this module was imported."""
+
+_WORDS = re.compile(
+    r"(w|wall|run|cpu)?tim(es?|ers?|ings?|eit|estamps?)|clock|elapsed|durations?|wall|sec(ond)?s?|ms|ns|perf|monotonic"
+    r"|(utc)?now|today|tic|toc|eta|throughput|memory|rss|(get)?rusage|pid"
+)
+"""Words in the names of times, and of what else a process measures of itself."""
+
+
+def is_name_of_time(name: str) -> bool:
+    """Return whether a name or a path sounds like that of a clock, or of a measured time."""
+    return any(_WORDS.fullmatch(word.lower()) for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name))
 
 
 def is_reading(value: object) -> bool:

@@ -13,18 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from itertools import chain, count, islice
-from math import gcd
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
 from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.digest import checksum
+from taskgraph.state.excerpts import some_of
 
 MOST_ENTRIES = 32
 """A transcript ends after so many entries. While it lasts, the calls of `comm` take their slow way."""
@@ -144,7 +143,7 @@ def sample(value: object) -> tuple[int, bool]:
     is_whole = True
     for part in islice(parts, MOST_PARTS):
         if type(part) is np.ndarray and not part.dtype.hasobject and part.dtype.char not in _PADDED:
-            found += part.shape, checksum(_some_of(part))
+            found += part.shape, checksum(some_of(part, MOST_ELEMENTS))
         elif type(part) in _PRINTED or isinstance(part, np.number):
             found.append(part)
         elif type(part) in (str, bytes):
@@ -159,12 +158,6 @@ def sample(value: object) -> tuple[int, bool]:
     return checksum(found), is_whole and len(parts) <= MOST_PARTS
 
 
-def _some_of(array: NDArray[Any]) -> Any:
-    """Return elements from all over an array. A stride with a factor of the size might miss a column."""
-    stride = next(one for one in count(array.size // MOST_ELEMENTS or 1) if gcd(one, array.size) == 1)
-    return array.flat[::stride]
-
-
 def _parts_of(value: Any) -> list[Any] | None:
     """Return the first parts of a container, or None for an object of another type."""
     cls = type(value)
@@ -174,7 +167,7 @@ def _parts_of(value: Any) -> list[Any] | None:
             first = list(islice(parts, MOST_ELEMENTS))
             return [first, _THE_REST] if any(True for _ in parts) else first
     if cls is np.ndarray and value.dtype == object:
-        return list(_some_of(value))
+        return list(some_of(value, MOST_ELEMENTS))
     if cls is TaskMessage:
         return [value.source, value.tag, value.value]
     if cls is Placeholder:

@@ -224,6 +224,10 @@ class Libraries:
         Make a `SharedMemory`, given the arrays and tensors that the restored function has too.
     in_place
         Packages whose compiled classes have a ``__setstate__`` that also restores an old object.
+    compilers
+        Packages whose closures hold only what they can make again.
+    parts
+        Return the objects that are saved with one, by the name of its class.
     bars
         Whether modules show how far the program is, and do no more than to pass on the steps, by the start of the name.
     open_files
@@ -246,6 +250,8 @@ class Libraries:
     of_thread: list[Callable[[], dict[str, Any]]] = field(default_factory=list)
     shared_memory: list[Callable[[Iterable[Any]], SharedMemory]] = field(default_factory=list)
     in_place: set[str] = field(default_factory=lambda: {"numpy", *sys.stdlib_module_names})
+    compilers: set[str] = field(default_factory=set)
+    parts: dict[str, Callable[[Any], Iterable[object]]] = field(default_factory=dict)
     bars: dict[str, bool] = field(default_factory=dict)
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
     trackers: dict[str, Tracker] = field(default_factory=dict)
@@ -281,6 +287,11 @@ def begin_steps() -> None:
     forget_all()
     for call in at_first_loop:
         call()
+
+
+def is_for_steps() -> bool:
+    """Return whether this process has begun a loop over `taskgraph.steps`."""
+    return _is_for_steps
 
 
 at_first_loop: list[Callable[[], object]] = []
@@ -335,6 +346,17 @@ def protector_of(cls: type) -> Callable[[Any, Any], object] | None:
 def given(cls: type | str) -> Adapter | None:
     """Return the adapter that was registered with just this class or name."""
     return _of_program.get(cls) or _of_packages.get(cls)
+
+
+def registered_by_program(cls: type) -> type | None:
+    """Return the class, or the base of it, for which the program itself has given the adapter."""
+    return next((base for base in cls.__mro__ for key in _of_program if _is(base, key)), None)
+
+
+def parts_saved_with(value: object) -> list[object]:
+    """Return the objects whose state the adapter of an object saves with it."""
+    finders = (find for key, find in libraries.parts.items() if any(_is(base, key) for base in type(value).__mro__))
+    return [part for find in finders for part in find(value)]
 
 
 def given_names() -> list[str]:

@@ -20,7 +20,13 @@ def reduce_constant(value: Any) -> Reduced | None:
     if isinstance(value, type) and cls in copyreg.dispatch_table:  # cloudpickle does not ask the metaclass
         found = copyreg.dispatch_table[cls](value)
         return found if isinstance(found, tuple) else None
-    return None
+    return _as_attribute(value) if isinstance(value, type) else None
+
+
+def _as_attribute(cls: type) -> Reduced | None:
+    """Return how to find a class that a class of its library has, although its name does not say so."""
+    owners = (one for one in _variables.get(cls.__module__, {}).values() if isinstance(one, type))
+    return next(((getattr, (one, cls.__name__)) for one in owners if vars(one).get(cls.__name__) is cls), None)
 
 
 def _is_sentinel(value: object) -> bool:

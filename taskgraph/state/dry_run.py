@@ -16,7 +16,7 @@ from taskgraph.state import random_state
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import attributes_of, builtin_type
 from taskgraph.state.entries import Entry
-from taskgraph.state.gaps import Gap, how_to_register
+from taskgraph.state.gaps import Gap, how_to_save
 from taskgraph.state.kinds import reduced
 from taskgraph.state.origin import own_work
 from taskgraph.state.packed import Packed
@@ -44,7 +44,7 @@ def unrestorable_among(entries: Iterable[Entry]) -> Iterator[Gap]:
             why = (
                 f"an object of class {full_name(cls)} that its pickle does not restore: {type(error).__name__}: {error}"
             )
-            yield Gap(entry.slot.path, why.rstrip("."), how_to_register(cls))
+            yield Gap(entry.slot.path, why.rstrip("."), how_to_save(cls))
 
 
 def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
@@ -57,9 +57,7 @@ def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
             if len(plain) <= MOST_BYTES and plain == pickle.dumps(owner.value):
                 for view in [one for one in views if _pickle_if_changed(owner.value, one.value) != plain]:
                     why = f"a view of the memory of {owner.path}, which a resume replaces by a copy"
-                    remedy = (
-                        f"Take the view within each step, or restore it in place. {how_to_register(type(owner.value))}"
-                    )
+                    remedy = f"Take the view within each step, or restore it in place. {how_to_save(type(owner.value))}"
                     yield Gap(view.path, why, remedy)
 
 

@@ -23,7 +23,7 @@ from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_
 from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
-from taskgraph.state.origin import is_of_library
+from taskgraph.state.origin import is_of_library, is_of_program, is_standard
 
 MOST_ITEMS = 100
 """A dictionary of more numbers and texts contains data, and is one entry."""
@@ -125,6 +125,16 @@ def entries_of(
         if slot.path not in found or paths.get(id(slot.holder)) is not None:
             found[slot.path] = seen[id(value)]._replace(slot=slot)
     return found
+
+
+def is_within_library(path: str, entries: Mapping[str, Entry]) -> bool:
+    """Return whether the nearest object around a value is one of a library. Those of Python itself do not count."""
+    for _ in entries:  # paths of objects with several names may form a circle
+        if (path := entries[path].slot.parent) not in entries:
+            break
+        if not is_standard(cls := type(entries[path].slot.value)):
+            return not is_of_program(cls.__module__)
+    return False
 
 
 def is_ours(value: object) -> bool:

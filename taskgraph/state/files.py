@@ -109,7 +109,7 @@ def seek(file: Any, place: Place) -> None:
 
 
 CSV_READER = type(csv.reader(()))
-_DIALECT = "delimiter", "doublequote", "escapechar", "quotechar", "quoting", "skipinitialspace", "strict"
+DIALECT = "delimiter", "doublequote", "escapechar", "quotechar", "quoting", "skipinitialspace", "strict"
 
 
 def reduce_reader(reader: Any) -> tuple[Any, ...] | None:
@@ -117,7 +117,7 @@ def reduce_reader(reader: Any) -> tuple[Any, ...] | None:
     if type(reader) is not CSV_READER:
         return None
     ((_, source),) = READER.parts(reader)
-    return _reads_rows, (source, {name: getattr(reader.dialect, name) for name in _DIALECT})
+    return _reads_rows, (source, {name: getattr(reader.dialect, name) for name in DIALECT})
 
 
 def _reads_rows(source: Any, dialect: dict[str, Any]) -> Any:

@@ -153,8 +153,28 @@ def declare(
     add_rule(classes, adapter, steps_only=handle or steps_only, is_ours=is_ours)
 
 
+def declare_parts(name: str, parts: Callable[[Any], Iterable[object]]) -> None:
+    """Name the objects that ``save=`` of a registered class includes, such as the layers of a model.
+
+    The attributes that a program adds to a registered object are saved too. Those that hold such parts are not.
+
+    Parameters
+    ----------
+    name
+        The full name of the class, which stands for its subclasses too.
+    parts
+        ``parts(obj)`` returns them, in the same order in each process.
+    """
+    libraries.parts[name] = parts
+
+
 def declare_package(
-    name: str, *, has_own_files: bool = False, shows_progress: bool | None = None, restores_in_place: bool = False
+    name: str,
+    *,
+    has_own_files: bool = False,
+    shows_progress: bool | None = None,
+    restores_in_place: bool = False,
+    compiles: bool = False,
 ) -> None:
     """Say what is special about a package, or about one of its modules.
 
@@ -169,7 +189,11 @@ def declare_package(
         this does not hold for one module of such a package.
     restores_in_place
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
+    compiles
+        The closures of its functions hold compiled code and caches, and no state of the program.
     """
+    if compiles:
+        libraries.compilers.add(name)
     if has_own_files:
         WITH_OWN_FILES.add(name)
     if shows_progress is not None:

@@ -144,6 +144,10 @@ class Kind:
         """Return whether the numbers of an object lie on a device. A boundary does not read them for a checksum."""
         return False
 
+    def some_elements(self, value: Any, count: int) -> Memory | None:
+        """Return a copy of at most so many numbers of an object on a device, or None. It allocates nothing there."""
+        return None
+
     def place_on_device(self, value: Any) -> DevicePlace | None:
         """Return where on a device the numbers of an object lie, or None."""
         return None

@@ -33,7 +33,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import PerType
-from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, libraries
+from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, is_for_steps, libraries
 from taskgraph.state.added_attributes import WITH_ADDED
 from taskgraph.state.attributes import (
     ATOMS,
@@ -70,6 +70,7 @@ from taskgraph.state.origin import is_at_module_level, is_class_of_function, is_
 from taskgraph.state.packed import ArrayContent, is_large
 from taskgraph.state.pointers import pointer_bytes
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
+from taskgraph.state.reopened import FILE_TO_WRITE, can_be_reopened
 from taskgraph.state.views import base_of
 
 IDENTITIES = (
@@ -651,6 +652,8 @@ def kind_of(value: object) -> Kind | None:
         return OBJECT
     if is_file(type(value)) and is_for_reading(value):
         return FILE_TO_READ
+    if is_file(type(value)) and is_for_steps() and can_be_reopened(value):
+        return FILE_TO_WRITE
     if id(value) in STANDARD_IDS or (is_file(type(value)) and is_closed_file(value)):
         return AS_IT_IS
     if isinstance(value, CSV_READER):  # of other iterators the position would be lost

@@ -12,7 +12,8 @@ from numpy.lib.array_utils import byte_bounds
 from taskgraph._native.objects import PerType
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import ATOMS, attributes_of, slots_of
-from taskgraph.state.gaps import Gap, how_to_register
+from taskgraph.state.gaps import Gap, how_to_register, how_to_save
+from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, can_be_pickled, reduced
 from taskgraph.state.pointers import addresses_in
 from taskgraph.state.snapshot import Found
@@ -28,11 +29,16 @@ def _has_memory(cls: type) -> bool:
     return is_larger and not issubclass(cls, ATOMS) and adapter_of(cls) == Adapter()
 
 
+def is_opaque(value: object, kind: Kind) -> bool:
+    """Return whether an object has no pickle, and more than the attributes by which it would be restored."""
+    return kind is OBJECT and _has_memory(type(value)) and not can_be_pickled(value, reduced)
+
+
 def opaque_among(found: Found) -> Iterator[Gap]:
     """Yield a gap for each class whose objects are restored in place, and only in part."""
     paths: dict[type, list[str]] = {}
     for path, (value, kind) in found.items():
-        if kind is OBJECT and _has_memory(type(value)) and not can_be_pickled(value, reduced):
+        if is_opaque(value, kind):
             if type(value).__name__ == "SwigPyObject" and (proxy := path.rpartition(".")[0]) in found:
                 path, value = proxy, found[proxy][0]  # the program knows only the proxy
         elif not (_has_handle(value) if kind is REDUCED else kind is MEMORY and _points_beyond(value, found)):
@@ -41,7 +47,8 @@ def opaque_among(found: Found) -> Iterator[Gap]:
     for cls, (path, *others) in paths.items():
         more = f" So are {len(others)} more of its class." if others else ""
         why = f"an object of class {full_name(cls)} with memory in compiled code, which taskgraph cannot save"
-        yield Gap(path, why, f"{more} {how_to_register(cls)}".lstrip())
+        remedy = how_to_register if found[path][1] is OBJECT else how_to_save  # the others own a pointer, and more
+        yield Gap(path, why, f"{more} {remedy(cls)}".lstrip())
 
 
 def _has_handle(value: object) -> bool:

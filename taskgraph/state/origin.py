@@ -57,10 +57,16 @@ def add_package_of(function: types.FunctionType) -> None:
 
 
 def is_of_library(value: object) -> bool:
-    """Return whether a function belongs to a library. Its closure is not part of the state."""
+    """Return whether a function belongs to a library. A walk does not enter its closure (`enclosed`)."""
     if not isinstance(value, types.FunctionType) or not is_library(value.__code__.co_filename):
         return False
     return str(value.__globals__.get("__name__")).partition(".")[0] not in _own_packages
+
+
+@PerType
+def is_standard(cls: type) -> bool:
+    """Tell whether a class belongs to Python itself."""
+    return str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
 
 
 def is_at_module_level(value: Any) -> bool:

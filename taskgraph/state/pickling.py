@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import ctypes
 import gc
+import importlib
 import io
 import operator
 import pickle
@@ -40,6 +41,7 @@ from taskgraph.state.generators import reduce_generator
 from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
+from taskgraph.state.reopened import reduce_output
 from taskgraph.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.state.walk import TEACH_HOLDER, Unkeepable
 from taskgraph.state.whole import fill_whole, reduce_plain, reduce_whole
@@ -273,6 +275,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         cls, is_state = type(value), self._is_state
         if cls is np.ndarray:
             return self._reduce_array(value, is_state)
+        if issubclass(cls, types.ModuleType) and (name := _name_to_import(value)):
+            return importlib.import_module, (name,)
         reduce = adapter_of(cls).reduce
         if reduce is not None and (made := reduce_constant(value) or reduce(value, is_state)):
             return made
@@ -327,6 +331,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_weak_reference(value)
         if isinstance(value, types.GeneratorType):
             return reduce_generator(value)
+        if self.left_out is not None and (file := reduce_output(value)):
+            return file
         if file := reduce_file(value) or reduce_reader(value):
             return file
         if isinstance(value, futures.Future):
@@ -347,6 +353,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(value)
 
 
+def _name_to_import(module: types.ModuleType) -> str | None:
+    """Return the name of a module with a class of its own, as a lazy one has. Its copy would lack most attributes."""
+    name = vars(module).get("__name__")
+    return name if type(module) is not types.ModuleType and type(sys.modules.get(name or "")) is type(module) else None
+
+
 def _is_scratch(value: object) -> bool:
     """Return whether the program has declared an object as scratch. Our own handles have no `reduce`."""
     adapter = adapter_of(type(value))
@@ -360,7 +372,7 @@ _SPECIAL += (AllocationOf,)
 @PerType
 def _is_special(cls: type) -> bool:
     kind = adapter_of(cls).kind
-    is_of_python = cls.__module__ in ("builtins", "itertools") or cls.__name__ == "cython_function_or_method"
+    is_of_python = cls.__module__ in ("builtins", "itertools", "_csv") or cls.__name__ == "cython_function_or_method"
     return is_of_python or issubclass(cls, _SPECIAL) or (kind is not None and kind.is_tensor)
 
 

@@ -36,7 +36,7 @@ from taskgraph.state.cached_results import (
 from taskgraph.state.cpython.flow import code_within, rebound_after
 from taskgraph.state.digest import Prints, checksum, differing, fingerprint
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
-from taskgraph.state.gaps import how_to_register
+from taskgraph.state.gaps import how_to_save
 from taskgraph.state.kind import Hooks, Kind
 from taskgraph.state.kinds import BASE, LOCK, OBJECT, SCRATCH, can_be_pickled, kind_of
 from taskgraph.state.listing import sizes_of
@@ -510,12 +510,15 @@ class LoopState:
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
         """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
         for path, content in sorted(contents, key=lambda one: self._found[one[0]][1].order):
-            value, kind = self._found[path]
-            if not adapter_of(type(value)).is_constant:
-                _fill(path, value, kind, content)
+            self._fill_one(path, content)
             self._first.pop(path, None)
         for iterator, index in iterators:
             iterator.__setstate__(index)
+
+    def _fill_one(self, path: str, content: Any) -> None:
+        value, kind = self._found[path]
+        if not adapter_of(type(value)).is_constant:
+            _fill(path, value, kind, content)
 
 
 def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
@@ -554,7 +557,7 @@ def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:
         raise
     except Exception as error:
         why = f"an object of class {full_name(type(value))} that taskgraph cannot restore: {error!r}"
-        raise Unkeepable(path, f"{why}. {how_to_register(type(value))}") from error
+        raise Unkeepable(path, f"{why}. {how_to_save(type(value))}") from error
 
 
 def of_program(variables: Mapping[str, object]) -> dict[str, object]:

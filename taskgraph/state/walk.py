@@ -22,7 +22,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import checksum_of_atoms, integers_above
-from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
+from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, is_for_steps
 from taskgraph.state.attributes import (
     ATOMS,
     attributes_of,
@@ -53,6 +53,7 @@ from taskgraph.state.origin import (
     is_of_library,
     runs_program,
 )
+from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
 
 LONGEST_PATH = 400
@@ -376,6 +377,8 @@ def refuse(path: str, value: object) -> None:
             path,
             "shared memory, which a restart would not find again: use an array of NumPy, or make it within each step",
         )
+    if is_on_disk and is_for_steps() and can_be_reopened(value):
+        return
     if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
         raise Refused(path, "an open file: use comm.open to write in several steps, or open it within each step")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):

@@ -6,28 +6,23 @@ import gc
 import inspect
 import itertools
 import types
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, cast
 
-import numpy as np
-
 from taskgraph.errors import UsageError
 from taskgraph.notices import say
-from taskgraph.resume.clocks import is_reading
+from taskgraph.resume.last_item import checksum_of_item
 from taskgraph.state import random_state
 from taskgraph.state.adapter import Cursor, adapter_of, libraries
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.digest import checksum, checksum_of_data
+from taskgraph.state.digest import checksum
 from taskgraph.state.generators import parts_of
 from taskgraph.state.kind import Kind
-from taskgraph.state.kinds import is_data, size_of_data
 from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.state.walk import Unkeepable, reach
-
-_MOST_PARTS, _MOST_BYTES = 64, 1 << 20
 
 
 class Items:
@@ -231,23 +226,6 @@ class _Stateful(Items):
 
 
 _CHECKED = b"checked "
-
-
-def checksum_of_item(item: object) -> int:
-    """Return a checksum of the numbers, strings and short arrays in an item. It reads only the first of many."""
-    todo, parts = [item], list[object]()
-    while todo and len(parts) < _MOST_PARTS:
-        value = todo.pop()
-        if isinstance(value, list | tuple | Mapping):
-            parts.append(len(value))
-            todo += itertools.islice(value.values() if isinstance(value, Mapping) else value, _MOST_PARTS)
-        elif isinstance(value, int | float | str | np.number):
-            parts.append(None if is_reading(value) else value)
-        elif (
-            is_data(value) and size_of_data(value) <= _MOST_BYTES and getattr(value, "dtype", None) != np.dtype(object)
-        ):
-            parts.append(checksum_of_data(value))
-    return checksum(parts)
 
 
 def _stateful_within(source: Any) -> Iterator[Any]:

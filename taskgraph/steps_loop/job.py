@@ -18,7 +18,9 @@ from taskgraph.checkpoints.same_name import numbered
 from taskgraph.checkpoints.schedule import NEVER_S
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import UsageError
+from taskgraph.notices import notice
 from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.hooks import ProgramHooks
@@ -49,6 +51,8 @@ class StepsJob(BaseJob):
         Returns how far the program is.
     checkpoint_steps
         The number of outermost steps between two checkpoints. None: a time decides.
+    has_kept_steps
+        Whether this launch has resumed from a state that has the work of any step.
     """
 
     def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
@@ -65,6 +69,7 @@ class StepsJob(BaseJob):
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
         self.hooks = ProgramHooks()
+        self.has_kept_steps = False
         self.position: Callable[[], JobPosition] | None = None
 
     def program(self) -> JobDefinition:
@@ -72,10 +77,22 @@ class StepsJob(BaseJob):
         return replace(super().program(), returns_result=True, hooks=self.hooks)
 
     def _reporter(self, launched: Launched | None) -> Reporter:
-        return _Reporter(self.config, launched, self.position)
+        reporter = _Reporter(self.config, launched, self.position)
+        reporter.job = self
+        return reporter
 
 
 class _Reporter(Reporter):
+    job: StepsJob
+
+    def survived(self, ledger: Ledger, position: JobPosition) -> None:
+        """Print how many failures the job has survived, or that it had to begin again."""
+        if self.job.has_kept_steps:
+            super().survived(ledger, position)
+        else:
+            again = "all made again after the last failure, since none had been saved"
+            self._print(notice(f"{position.done} steps, {again}; {ledger.lost_s:.2f} s of time lost"))
+
     def failed(self, ending: Ending) -> None:
         """Print why the job has ended, unless ``taskgraph run`` says so when it launches the job again."""
         if not ending.lost or ending.rank is not None:

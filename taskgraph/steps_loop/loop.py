@@ -13,6 +13,7 @@ import time
 import types
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any, Literal
 
 from taskgraph import trace
@@ -23,14 +24,15 @@ from taskgraph.ids import TaskId
 from taskgraph.outputs.relocation import Relocation
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.record.activity import counts_as
-from taskgraph.resume.clocks import is_reading
+from taskgraph.resume.clocks import is_name_of_time, is_reading, times_among
+from taskgraph.resume.divergence import Habits
 from taskgraph.resume.edits import Merge, Start, text_of
 from taskgraph.resume.marks import Mark
 from taskgraph.snapshots.samples import Sample
 from taskgraph.state import random_state, seeds
-from taskgraph.state.adapter import full_name
 from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
-from taskgraph.state.gaps import Gap, how_to_register, note_gap
+from taskgraph.state.entries import Entry, is_within_library
+from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
 from taskgraph.steps_loop.items import Items
@@ -49,6 +51,7 @@ _EACH_A_COPY = (
     "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
     "If a loop lies around it, let that iterate over tg.steps too"
 )
+_INSTEAD = "Or make such an object within each step, or give a single one to tg.scratch"
 _KEEP = "Or list all that has to be saved, in keep=[...]"
 
 log = logging.getLogger(__name__)
@@ -72,6 +75,8 @@ class Loop:
         The current step, and the number of steps.
     """
 
+    _state: Variables
+
     def __init__(
         self,
         session: Session,
@@ -91,6 +96,8 @@ class Loop:
         self._outer: Loop | None = outer
         self._has_inner = self._is_over = False
         self._start, self._start_of_items = b"", 0
+        self._checks_step = False  # whether the next step is noted for `_snapshot`, or else compared
+        self._snapshot: int | None = None
         self._stride = Stride(time.monotonic())
         if outer is not None:  # its runs may be too short to measure their steps
             self._stride = session.strides.setdefault((frame.f_code, self._head), self._stride)
@@ -138,7 +145,7 @@ class Loop:
         count, stride, counter = self.count, self._stride, self._session.meetings.counter
         marks, place = self._session.marks, self._place
         while True:
-            first = count.step
+            first, checks_step, self._checks_step = count.step, self._checks_step, False
             if self._outer is None and (every := self._session.job.checkpoint_steps):
                 stride.end_within(every - first % every)
             self._note_progress(first, first + stride.left)
@@ -150,6 +157,9 @@ class Loop:
                 count.step += 1
                 if marks[place] is not None:  # that of the start of this step, and those of the loops within it
                     marks[place:], self._session.refusal = [None], None
+                if checks_step:
+                    checks_step = False
+                    self._check_step()
                 if self._items.has_ended:
                     return
             stride.left -= count.step - first
@@ -182,6 +192,8 @@ class Loop:
         if is_due:
             self._measure()
             session.take_boundary(self._take)
+            self._snapshot = session.repeated.to_note()
+            self._checks_step = self._snapshot is not None
         if session.job.config.check is None:
             stride.next(took_s, time.monotonic(), session.loss_limit.period_s)
         else:
@@ -226,7 +238,7 @@ class Loop:
             items = self._resume(mark)
             has_inner = mark.has_inner or self._place < len(saved.marks)
             if self._place == len(saved.marks):
-                session.arrive()
+                self._checks_step = session.arrive(self._state.excerpts)
                 self._directory.settle()
             if items is not None and (has_inner or not is_large or not mark.state.pickled):
                 session.marks[self._place] = self._frozen() if mark.state.pickled else self._as_made()
@@ -344,12 +356,13 @@ class Loop:
     def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
         """Describe the numbers and texts that the loop has not changed, and that are different in this run."""
         differing = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
-        differing = [path for path in differing if not path.startswith(tuple(self._owners or ()))]  # not the user's
+        of_library = (*(self._owners or ()), *self._state.paths_of_owners())
+        differing = [path for path in differing if not path.startswith(of_library)]
         entries = self._state.entries() if differing else {}
         return [
             f"{path} is {began[path][2]}, not {fresh[path][2]}" if began[path][2] and fresh[path][2] else path
             for path in differing
-            if path in entries and entries[path].digest == began[path][0] and not is_reading(entries[path].slot.value)
+            if path in entries and entries[path].digest == began[path][0] and not _is_timer(path, entries)
         ]
 
     # ---- the end ----
@@ -401,6 +414,8 @@ class Loop:
         """Return the mark of this loop as it is now. Its arrays are those of the program."""
         with self._refusals():
             state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
+        for gap in self._state.unsaved_changes():
+            note_gap(gap)
         return self._mark(state, is_over=is_over)
 
     @counts_as("saving")
@@ -418,24 +433,42 @@ class Loop:
         mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
         return mark._replace(last_item=self._items.last, iterator=iterator, directories=self._directory.take())
 
-    def gap_of(self, error: UsageError) -> Gap:
+    def gaps_of(self, error: UsageError) -> list[Gap]:
         """Return why the boundaries are put off, given the error of the last one."""
         cause, effect = error.__context__, "so the steps are no longer saved"
-        if isinstance(cause, Refused) and (found := self._state.culprit(cause.path)):
-            why = f"an object of class {full_name(found[1])} without a pickle, made by a step, {effect}"
-            return Gap(found[0], why, how_to_register(found[1], is_made_in_loop=True), is_lossy=False)
+        if isinstance(cause, Refused) and (causes := self._state.causes(has_begun=True)):
+            return [
+                Gap(one.path, f"{one.why}, made by a step, {effect}", one.remedy, is_lossy=False)
+                if one.remedy
+                else Gap(one.path, f"impossible to save, {effect}", str(one), is_lossy=False)
+                for one in causes
+            ]
         path = cause.path if isinstance(cause, Unkeepable) else "the state"
-        return Gap(path, f"impossible to save, {effect}", str(cause or error), is_lossy=False)
+        return [Gap(path, f"impossible to save, {effect}", str(cause or error), is_lossy=False)]
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:
         try:
             yield
         except Unkeepable as error:
-            more = f". {_KEEP}" if isinstance(error, Refused) and self._keep is None else ""
-            if more and hasattr(self, "_state") and (culprit := self._state.culprit(error.path)):
-                more += f". The cause is {culprit[0]}. {how_to_register(culprit[1])}"
-            raise UsageError(f"the loop over tg.steps in line {self._line}: {error}{more}") from None
+            text = str(error)
+            if isinstance(error, Refused):
+                causes = self._state.causes(has_begun=bool(self._start)) if hasattr(self, "_state") else []
+                text = "\n".join([*map(str, causes), _INSTEAD]) if causes else text
+                text += f". {_KEEP}" * (self._keep is None)
+            raise UsageError(f"the loop over tg.steps in line {self._line}: {text}") from None
+
+    # ---- the step after a boundary ----
+
+    @counts_as("saving")
+    def _check_step(self) -> None:
+        """Note the state, or compare it with the note of the first run."""
+        session, state = self._session, self._state
+        if self._snapshot is not None:
+            session.repeated.note(self._snapshot, state.excerpts)
+        else:
+            session.compare_step(self.count.step - 1, state.excerpts(), Habits.of(state.names_used()))
+        self._snapshot = None
 
     # ---- for `taskgraph check` ----
 
@@ -448,11 +481,21 @@ class Loop:
 
     def samples(self) -> Mapping[str, Sample]:
         """Return each value that the loop saves, by path."""
+        entries = self._state.entries()
         return {
-            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
-            for path, one in self._state.entries().items()
+            path: Sample(None if _is_timer(path, entries) else one.digest, text_of(one), one.is_opaque)
+            for path, one in entries.items()
         }
 
     def copy(self) -> int:
         """Copy the state, and return its size in bytes."""
         return self._take().frozen().state.nbytes
+
+
+def _is_timer(path: str, entries: Mapping[str, Entry]) -> bool:
+    """Return whether a value was read from a clock by this process, or is a time that a library keeps to itself."""
+    value = entries[path].slot.value
+    if is_reading(value):
+        return True
+    is_time = isinstance(value, float | datetime) and bool(is_name_of_time(path) or times_among({path: value}))
+    return is_time and is_within_library(path, entries)

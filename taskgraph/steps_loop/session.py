@@ -25,13 +25,16 @@ from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.stopping import NO_STEP
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
+from taskgraph.resume.divergence import Habits
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState, from_snapshot, to_snapshot
 from taskgraph.snapshots.hooks import JoinedRanks, ProgramHooks
 from taskgraph.state import directories, large_state, seeds
+from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Large, Places
 from taskgraph.steps_loop.checking import CheckedRank
@@ -39,10 +42,12 @@ from taskgraph.steps_loop.engine import Backup, Engine, JobOver
 from taskgraph.steps_loop.failure import ProgramFailed, fail
 from taskgraph.steps_loop.job import StepsJob
 from taskgraph.steps_loop.meetings import AllRanks, Meetings, meet_after_job
+from taskgraph.steps_loop.repeated_step import RepeatedStep
 from taskgraph.steps_loop.signals import Heard, OwnHandlers
 from taskgraph.steps_loop.stride import Stride
 from taskgraph.steps_loop.verdict import Protection
 from taskgraph.steps_loop.watched import WatchedProgram
+from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.tasks.framework import LARGE_STATE, Stored
@@ -59,7 +64,7 @@ class RunningLoop(Protocol):
 
     count: Count
 
-    def gap_of(self, error: UsageError) -> Gap:
+    def gaps_of(self, error: UsageError) -> list[Gap]:
         """Return why its boundaries are put off, given the error of the last one."""
 
 
@@ -100,6 +105,8 @@ class Session:
         What the sampler knows of the program.
     verdict, handlers
         Whether the job is protected, and the program's own handlers of signals.
+    repeated
+        Compares the first step after a failure with its first run.
     """
 
     def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
@@ -122,6 +129,7 @@ class Session:
         self._engine.session = self
         self.meetings = Meetings(self._engine)
         self.verdict = Protection(self.meetings, is_strict=bool(job.config.strict))
+        self.repeated = RepeatedStep(self.meetings, SupervisedAttempt.of(job.config.supervised))
         self.watched.gaps = self.verdict.brief
         self.handlers = OwnHandlers(job.config.stop_timeout_s)
         self._checkpoints: Requests | None = None
@@ -274,8 +282,8 @@ class Session:
             state = self._state_at(mark)
         except UsageError as error:
             self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
-            if self._failures + 1 >= FOR_GOOD:
-                note_gap(self.loops[-1].gap_of(error))
+            for gap in self.loops[-1].gaps_of(error) if self._failures + 1 >= FOR_GOOD else ():
+                note_gap(gap)
         with self._in_engine():
             is_ready = state is None or self._is_ready(state)
             is_put_off = not (is_ready or self._is_urgent or is_end)
@@ -295,9 +303,10 @@ class Session:
                 self._next_epoch(is_written=bool(self._heard) or (self._wants_checkpoint and not is_end))
                 if is_end and has_calls and self._has_hosts:  # its commit says that the backups have the last snapshot
                     self._next_epoch()
+                self.repeated.saved(state.time if self._has_worked and not is_end else None)
                 self._has_calls = self._has_calls and not is_end
                 self._state, saved = state.emptied(), None if has_calls else state.next_step
-        cost_s = time.monotonic() - began + self.files.spent_s()
+        cost_s = time.monotonic() - began + self.files.spent_s() + self.repeated.spent_s()
         self._note_cost(cost_s, is_warm=is_ready and state is not None and state.nbytes > LARGE_STATE)
         return saved
 
@@ -316,7 +325,7 @@ class Session:
         self.watched.last_boundary = self.watched.last_boundary[0] + 1, cost_s
 
     def _next_epoch(self, *, is_written: bool = False) -> None:
-        self._positions[self._engine.epoch + 1] = _where(self._count)
+        self._positions[self._engine.epoch + 1] = _where(self._count) if self._has_worked else NO_STEP
         if len(self._positions) > MOST_POSITIONS:
             del self._positions[next(iter(self._positions))]
         if is_written and self._checkpoints is not None:
@@ -350,11 +359,17 @@ class Session:
             origin = {**self._origin, "in_flight_at_end": 0 if can_go_on else None}
             self._at_end = self._state_at(mark)._replace(origin=origin)
 
-    def arrive(self) -> None:
-        """Note that the program has reached the step of the saved state."""
+    @property
+    def _has_worked(self) -> bool:
+        return bool(self.steps_before or self._count.step or any(loop.count.step for loop in self.loops))
+
+    def arrive(self, excerpts: Callable[[], Excerpts]) -> bool:
+        """Note that the program has reached the step of the saved state. Return whether that step is compared."""
         assert self.saved is not None
         saved = with_moved_files(self.saved)
-        has_worked = saved.earlier_steps or any(loop.count.step for loop in self.loops)
+        has_worked = self.job.has_kept_steps = bool(saved.earlier_steps or any(loop.count.step for loop in self.loops))
+        if not has_worked:
+            self._positions[self._engine.epoch] = NO_STEP
         is_edited = self.edit is not None and self.edit.is_edited
         self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited)
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
@@ -366,6 +381,14 @@ class Session:
         self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
         if self._checked is not None:
             self._checked.begin()
+        with self._in_engine():
+            return has_worked and self.repeated.resumed(saved.time, excerpts)
+
+    def compare_step(self, step: int, excerpts: Excerpts, habits: Habits) -> None:
+        """Compare a step of the innermost loop that has run again with its first run. All ranks call this."""
+        with self._in_engine():
+            if names := self.repeated.compare(f"step {step}", excerpts, habits):
+                self.verdict.differed(names)
 
     def _meet_for_files(self, place: str, number: int) -> int:
         with self._in_engine():
@@ -485,6 +508,8 @@ class Session:
 
     def _join(self, ranks: JoinedRanks) -> None:
         self.meetings.join(ranks.communicator, ranks.local, RankStatusTable.open(ranks.status_table))
+        if self.job.config.check is None:
+            self.repeated.keep_beside(HostDir(ranks.directory).slots)
         directories.ranks[0] = AllRanks(ranks.communicator, ranks.local, ranks.directory, self._meet_for_files)
 
     def _use(self, checkpoints: Requests) -> None:
@@ -512,6 +537,7 @@ class Session:
             state = state.at_end if self.edit.is_extended and state.at_end is not None else state
         self._state = state._replace(edit=self.edit)
         self.saved = state if state.next_step is not None or state.has_returned else None
+        self.job.has_kept_steps = state.has_returned
         self.has_resumed = self.watched.is_on_its_way_back = self.saved is not None
 
     @property

@@ -5,39 +5,44 @@ A process has one task, so nothing is shared, and a variable of a module is save
 
 from __future__ import annotations
 
-import collections
 import inspect
 import io
 import random
 import types
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import numpy as np
 
 from taskgraph.errors import UsageError
+from taskgraph.garbage import without_collections
 from taskgraph.state import holdings
 from taskgraph.state.adapter import full_name, libraries, load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of, is_found_by_name
+from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.by_name import named_in_texts
 from taskgraph.state.constants import note_constants
 from taskgraph.state.covered import cover
 from taskgraph.state.cpython.flow import code_within, live_after
+from taskgraph.state.cpython.names import names_used
 from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.dry_run import unrestorable_among, views_among
+from taskgraph.state.enclosed import Enclosed
 from taskgraph.state.entries import Entry, Slot, assign, entries_of, is_ours
-from taskgraph.state.gaps import Gap, how_to_register
+from taskgraph.state.excerpts import Excerpts, excerpts_of
+from taskgraph.state.gaps import Gap, how_to_save, note_gap
 from taskgraph.state.globals import Globals
-from taskgraph.state.kinds import can_be_pickled
+from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.origin import is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler
-from taskgraph.state.snapshot import Found, LoopState, SavedState
-from taskgraph.state.walk import Among, Rules, Unkeepable, walk
+from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
+from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
 from taskgraph.steps_loop.left_out import places_kept, without_place
+from taskgraph.steps_loop.refusals import Culprit, causes_in
 
 _PLAIN = (
     int,
@@ -99,7 +104,11 @@ class Variables(LoopState):
         self._skips_items = False
         self._left_out = {}
         self._is_owned = bool(owners)
-        self._nameless = [Slot(path, one) for path, one in (owners or {}).items()]
+        given = (owners or {}).items()
+        self._nameless = [Slot(path, one) for path, one in given if not isinstance(one, IfPossible | Unsaved)]
+        self._optional = {path: one.items for path, one in given if isinstance(one, IfPossible)}
+        self._watched = [one for _, one in given if isinstance(one, Unsaved)]
+        self._late |= self._optional
         load_adapters()
         note_constants()
         self._used = self._used_by_functions(keeps_all=keep is None)
@@ -127,6 +136,7 @@ class Variables(LoopState):
             if used.values().keys() == shared.keys():
                 break
         cover(reached)
+        self._codes = used.functions | {frame.f_code: frame.f_globals for frame in self._frames}
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
             used.add_module(module)
         self.outside = Outside(unlocks_arrays=used.unlocks_arrays)
@@ -174,13 +184,18 @@ class Variables(LoopState):
 
     def _find(self, roots: Mapping[str, object]) -> Found:
         """Add the objects that only `_late` leads to, if these can be saved. Checkpoints name others by their paths."""
-        found = super()._find(roots)
+        try:
+            found, self._refusal = super()._find(roots), None
+        except Refused as error:  # `take` raises it, when the other causes can be found too
+            found = {path: (value, kind) for path, value, kind in walk(roots, Rules(refuses=False))}
+            self._refusal = error
         for path, value in list(self._late.items()):
             if (more := _beyond(found, path, value)) is None:
                 del self._late[path]
             else:
                 found |= more
-        return found
+        self._enclosed = Enclosed(found, self._codes)
+        return found | self._enclosed.found
 
     def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
         own = {path: one for path, one in variables.items() if path not in libraries.globals}
@@ -218,39 +233,69 @@ class Variables(LoopState):
     def gaps(self) -> Iterator[Gap]:
         """Yield what a restore would not bring back, as far as can be told before the first step."""
         yield from opaque_among(self._found)
-        entries = self._places().values()
+        entries = entries_of(self._slots().values(), self._all_paths(), digests=False).values()
         yield from unrestorable_among(entries)
         yield from views_among(entries)
 
-    def culprit(self, path: str) -> tuple[str, type] | None:
-        """Return the innermost object that cannot be saved, with its path, given that of one around it."""
-        entries = self._places()
-        if path not in entries:
-            return None
-        inner = collections.defaultdict[str, list[Slot]](list)
-        for one in entries.values():
-            inner[one.slot.parent].append(one.slot)
-        slot = entries[path].slot
-        while failing := next((one for one in inner[slot.path] if not can_be_pickled(one.value, self._dump)), None):
-            if type(failing.value).__name__ == "SwigPyObject":  # the program knows only its proxy
-                break
-            slot = failing
-        return slot.path, type(slot.value)
+    def unsaved_changes(self) -> Iterator[Gap]:
+        """Yield what is left out by the choice of taskgraph, and differs from what it was at the first call."""
+        yield from self._enclosed.changes()
+        saved = {id(value) for value, kind in self._found.values() if kind is not SCRATCH} if self._watched else ()
+        for one in self._watched:
+            yield from one.changes(saved)
+
+    def causes(self, *, has_begun: bool, only: str | None = None) -> list[Culprit]:
+        """Return why the state cannot be saved, or only the object with a path, given whether steps have run."""
+        contents = list(self._variables().items())
+        for path, (value, kind) in self._found.items():
+            if not kind.is_given and only in (None, path):
+                with suppress(Unkeepable):
+                    contents.append((path, content_at(path, value, kind)))
+        wanted = [one for one in contents if only in (None, one[0])]
+        causes = causes_in(wanted, self._places(), self._all_paths(), has_begun=has_begun)
+        if (first := self._refusal) is not None and first.path not in (one.path for one in causes):
+            causes.insert(0, Culprit.of(first))
+        return causes
 
     def _why_different(self, path: str) -> str:
         if path in self._first:
             return "a read-only array is not saved, and the code before the loop has made it with other values"
         value = self._found[path][0] if path in self._found else self._variables().get(path)
         cls = type(value)
-        remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_register(cls)}"
+        remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_save(cls)}"
         return f"its copy in the snapshot was not exact{remedy}"
 
     def _places(self) -> dict[str, Entry]:
-        return entries_of(self._slots().values(), self._all_paths(), digests=False)
+        return entries_of(self._roots(), self._all_paths(), digests=False)
+
+    def _roots(self) -> list[Slot]:
+        return [*self._slots().values(), *self._enclosed.slots()]
 
     def places_kept(self) -> AbstractContextManager[None]:
         """Return a context for a restore, after which no place lacks its scratch object."""
         return places_kept(self, self._places)
+
+    # ---- for the comparison of two runs ----
+
+    @without_collections()
+    def excerpts(self) -> Excerpts:
+        """Return some numbers of each value. All ranks call this, since it calls ``save=``."""
+        roots = {one.path: one.value for one in self._roots()}
+        for path, one in libraries.globals.items():
+            with suppress(UsageError):  # a boundary says so
+                roots[path] = one.kind.borrow(one)[0]
+        of_libraries = {*(one.path for one in (*self._nameless, *self._enclosed.cells)), *libraries.globals}
+        return excerpts_of(roots, of_libraries=of_libraries)
+
+    def names_used(self) -> set[str]:
+        """Return the names of the attributes and functions that the code of the program uses."""
+        codes = ((one, names) for code, names in self._codes.items() for one in (code, *code_within(code)))
+        return {name for code, names in codes for name in names_used(code, names)}
+
+    def paths_of_owners(self) -> tuple[str, ...]:
+        """Return how the paths begin that lie within the object that makes the steps, and within its further state."""
+        names = (name for one in self._nameless for name in (one.path, self._all_paths().get(id(one.value))) if name)
+        return tuple(name + end for name in names for end in ".[") if self._is_owned else ()
 
     # ---- the iterator of the loop ----
 
@@ -270,6 +315,8 @@ class Variables(LoopState):
 
     def take(self, *, is_readable: bool = False) -> Packed:
         """Return the state as it is now. If an adapter is collective, all ranks call this."""
+        if self._refusal is not None:
+            raise self._refusal
         shared = [(value, kind) for value, kind in self._found.values() if isinstance(kind, InSharedDirectory)]
         try:
             for value, kind in shared:
@@ -280,14 +327,13 @@ class Variables(LoopState):
                 kind.written.clear()
 
     def _take(self, *, is_readable: bool) -> Packed:
-        """Return the state. An iterator that cannot be saved is left out from now on."""
+        """Return the state. What is not needed for sure, and cannot be saved, is left out from now on."""
         left_out = self._left_out = dict[int, object]()
         try:
             state = super().take(is_readable=is_readable)
         except Unkeepable as error:
-            if self.iterator is None or not error.path.startswith(_ITEMS):
+            if not self._leave_out_after(error):
                 raise
-            self.skip_iterator()
             return self._take(is_readable=is_readable)
         finally:
             self._left_out = {}
@@ -300,9 +346,35 @@ class Variables(LoopState):
             )
         return state
 
+    def _leave_out_after(self, error: Unkeepable) -> bool:
+        """Go on without the object that cannot be saved or restored, if that is allowed. Return whether it is."""
+        if self.iterator is not None and error.path.startswith(_ITEMS):
+            self.skip_iterator()
+            return True
+        if self._found.get(error.path, (None, SCRATCH))[1] is SCRATCH:
+            return False
+        if error.path in self._enclosed.found:
+            paths = [error.path]
+            causes = self.causes(has_begun=True, only=error.path)
+            note_gap(Gap(error.path.removesuffix(".__dict__"), "not saved", str(causes[0] if causes else error)))
+        elif root := next((one for one in self._optional if error.path.startswith(one)), None):
+            paths = [path for path in self._found if path.startswith(root)]
+        else:
+            return False
+        self._found |= {path: (self._found[path][0], SCRATCH) for path in paths}
+        return True
+
+    def _fill_one(self, path: str, content: Any) -> None:
+        try:
+            super()._fill_one(path, content)
+        except (Unkeepable, UsageError) as error:
+            if path not in self._enclosed.found:
+                raise
+            note_gap(Gap(path, "impossible to restore", str(error)))
+
     def entries(self) -> dict[str, Entry]:
         """Return each value of the state by its path."""
-        return entries_of(self._slots().values(), self._all_paths())
+        return entries_of(self._roots(), self._all_paths())
 
     def assign(self, slot: Slot, value: object) -> None:
         """Let a variable, an attribute or an item refer to a value."""

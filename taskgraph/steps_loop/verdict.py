@@ -76,6 +76,10 @@ class Protection:
         self.lost = tuple(dict.fromkeys(lost))[:MOST]
         self._say(self._of_result())
 
+    def differed(self, names: str) -> None:
+        """Note that a repeated step has given other values. It may have other causes, so a strict job goes on too."""
+        self.lost = (*self.lost, f"whatever has changed {names}")[:MOST]
+
     def brief(self) -> list[str]:
         """Return a line for each gap, without its remedy."""
         return [f"{one.subject} is {one.why}" for one in self.gaps.values()] + self._why_wrong()

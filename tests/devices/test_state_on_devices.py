@@ -56,7 +56,9 @@ def test_a_model_whose_steps_need_95_percent_of_the_device_ends_with_the_same_bi
 
 
 @pytest.mark.skipif(IS_REAL, reason="only the stand-in counts its copies")
-def test_a_boundary_waits_for_the_device_and_copies_each_storage_once(tmp_path, env):
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("has_notes", [False, True])
+def test_a_boundary_waits_for_the_device_and_copies_each_storage_once(tmp_path, env, has_notes):
     source = """
         import torch, gpu
 
@@ -72,8 +74,10 @@ def test_a_boundary_waits_for_the_device_and_copies_each_storage_once(tmp_path, 
                 gpu.counter(name).value = 0
             gpu.counter("peak").value = gpu.counter("allocated").value
     """
-    done = run(write(tmp_path, source), ranks=1, env=env, checkpoint="saved")
-    assert done.stdout.splitlines() == [f"[2, {4 * (1 << 16) + 12}, 0] 0"] * 2, done
+    done = run(write(tmp_path, source), ranks=1 if has_notes else None, env=env, checkpoint="saved")
+    samples = [35, 36] if has_notes else [0, 0]  # of `flat` and its views, with 512 bytes each, and one of `small`
+    copies = [(2 + count + has_notes, 4 * (1 << 16) + 12 + 512 * count + 12 * has_notes) for count in samples]
+    assert done.stdout.splitlines() == [f"[{count}, {nbytes}, 0] 0" for count, nbytes in copies], done
 
 
 @pytest.mark.soak

@@ -44,7 +44,7 @@ def _trainer_state(path):
 def _content(path):
     if path.name == "trainer_state.json":
         return _trainer_state(path)
-    if path.name in ("training_args.bin", "archive.bin"):  # has times. The program prints what its archive holds
+    if path.name in ("training_args.bin", "archive.bin", "model.zip"):  # has times. The program prints what it holds
         return None
     if path.suffix == ".dcd":
         return re.sub(rb"Created \w{3} .{20}", b"", path.read_bytes())

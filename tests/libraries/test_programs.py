@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import os
 import re
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,12 +51,17 @@ CASES = {
     "dolfinx_heat": Case(2),
     "emcee_sampler": Case(),
     "fipy_diffusion": Case(),
+    "ignite_engine": Case(),
     "keras_epochs": Case(),
     "keras_fit": Case(),
+    "keras_gan": Case(),
+    "lightning_stream": Case(),
     "lightning_trainer": Case(2, has_torch=True),
     "openmm_context": Case(),
     "openmm_simulation": Case(),
     "rebound_planets": Case(),
+    "stable_baselines3_dqn": Case(),
+    "stable_baselines3_ppo": Case(),
     "transformers_trainer": Case(2, has_torch=True),
 }
 
@@ -113,15 +116,22 @@ def assert_kept_work(done):
 @pytest.mark.parametrize("name", CASES)
 def test_a_program_ends_as_without_taskgraph(tmp_path, name):
     case, text = CASES[name], (PROGRAMS / f"{name}.py").read_text()
-    need(name.partition("_")[0])
+    need(name.rpartition("_")[0])
     plain = script_in(tmp_path / "plain", without_taskgraph(text))
     expected = result_in(run_plainly(plain, case)), contents_of(plain.parent)
     env = ENV | {"TMPDIR": str(tmp_path)}  # libraries leave their caches there
     options = {"ranks": case.ranks, "flags": ["--torch"] * case.has_torch, "env": env, "checkpoint_every": 5}
 
     killed = script_in(tmp_path / "killed", text)
-    done = run(killed, checkpoint=tmp_path / "first", faults=f"kill rank={case.ranks - 1} step=19", **options)
+    # The trainers have the steps 14 to 20 in one epoch. The second kill shows that the resumed job is saved.
+    faults = f"kill rank={case.ranks - 1} step=17; kill rank=0 step=20"
+    done = run(killed, checkpoint=tmp_path / "first", faults=faults, **options)
     assert_kept_work(done)
+    said = done.stderr + done.stdout
+    assert re.findall(r"goes on at step (\d+)", said)[1:] == ["20"], done
+    assert len(re.findall("has given the same values|could not be compared", said)) == 2, done
+    assert not re.search("cannot be saved now|do not go back", said), done
+    print(*re.findall("taskgraph: (?:.*has run again|the repeated|on rank).*", said), sep="\n")
     assert (result_in(done.stdout), contents_of(killed.parent)) == expected
 
     stopped = script_in(tmp_path / "stopped", STOPPING + text)
@@ -158,20 +168,7 @@ def test_lammps_is_not_protected(tmp_path):
     done = run(script_in(tmp_path / "job", (PROGRAMS / "lammps_melt.py").read_text()), env=ENV)
     assert done.status == 0, done
     assert "NOT PROTECTED: the instance of LAMMPS" in done.stderr
-
-
-def test_lammps_goes_on_from_its_own_restart_with_the_lines_that_the_job_prints(tmp_path):
-    need("lammps")
-    text = (PROGRAMS / "lammps_melt.py").read_text()
-    plain = run(script_in(tmp_path / "plain", text), env=ENV)
-    [advice] = re.findall(r"(?s)Before the loop, write\n(.*?)\n  where", plain.stderr)[:1]
-    settings = "neigh_modify every 5 delay 0 check no\nfix 1 all nvt temp 1.5 1.5 0.5"
-    text = text.replace("energies = []", f"SETTINGS = {settings!r}\n{textwrap.dedent(advice)}\nenergies = []")
-    options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=1 step=27"}
-    done = run(script_in(tmp_path / "killed", text), env=ENV, **options)
-    assert_kept_work(done)
-    ours, theirs = (json.loads(result_in(one.stdout).removeprefix("RESULT ")) for one in (done, plain))
-    assert ours == pytest.approx(theirs, rel=1e-9)
+    assert "tg.register" not in done.stderr  # `write_restart` would change a run with "pre no"
 
 
 @pytest.mark.timeout(900)

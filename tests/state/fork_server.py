@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
 import types
 from collections.abc import Sequence
@@ -51,6 +52,7 @@ class ForkServer:
         stop_after: int | None = None,
         as_rank: int | None = None,
         with_steps: bool = False,
+        repeats: bool = False,
         **options: object,
     ) -> Run:
         """Run a script in a folder.
@@ -63,11 +65,13 @@ class ForkServer:
             Do not start a job, but call ``main`` as an ordinary function, as this rank.
         with_steps
             Let ``comm.steps`` of this rank be `taskgraph.steps`, and not `range`.
+        repeats
+            Die one step after the first checkpoint. A run that resumes from it counts as a relaunch.
         **options
             Options of the job. They are set in the environment.
         """
         environ = {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
-        order = [str(script), str(folder), environ, stop_after, as_rank, with_steps]
+        order = [str(script), str(folder), environ, stop_after, as_rank, with_steps, repeats]
         print(json.dumps(order), file=self._process.stdin, flush=True)
         status = int(self._process.stdout.readline())  # an alarm ends the script after LIMIT_S
         found = json.loads((folder / "found").read_text()) if status == 0 else [None, None]
@@ -124,6 +128,29 @@ def signal_after(boundaries: int) -> None:
     Alone.needs_boundary = lambda self: True
 
 
+DIED = 9
+
+
+def repeat_a_step(folder: Path) -> None:
+    """Let a job without a launcher keep its notes in a folder, and die when it has a checkpoint with a note."""
+    from taskgraph.steps_loop import loop, repeated_step, session
+    from taskgraph.system.supervised import SupervisedAttempt
+
+    def with_notes(meetings, attempt):
+        repeated = repeated_step.RepeatedStep(meetings, SupervisedAttempt(1, "0", folder))
+        repeated.keep_beside(folder)
+        return repeated
+
+    def check_and_die(self, plain=loop.Loop._check_step):
+        plain(self)
+        if not self._session.has_resumed and self._outer is None:
+            while not list(folder.glob("saved/*/*/manifest")):  # the alarm ends this
+                time.sleep(0.01)
+            os._exit(DIED)
+
+    session.RepeatedStep, loop.Loop._check_step = with_notes, check_and_die
+
+
 def all_digits(value: object) -> str:
     import numpy as np
 
@@ -136,7 +163,13 @@ def all_digits(value: object) -> str:
 
 
 def run_script(
-    script: str, folder: str, environ: dict[str, str], stop_after: int | None, as_rank: int | None, with_steps: bool
+    script: str,
+    folder: str,
+    environ: dict[str, str],
+    stop_after: int | None,
+    as_rank: int | None,
+    with_steps: bool,
+    repeats: bool,
 ) -> None:
     signal.alarm(LIMIT_S)
     os.chdir(folder)
@@ -147,6 +180,8 @@ def run_script(
     os.environ.update(environ)
     if stop_after is not None:
         signal_after(stop_after)
+    if repeats:
+        repeat_a_step(Path(folder))
     if with_steps:
         PlainComm.loop = sys.modules["taskgraph"].steps
     if as_rank is not None:  # as `taskgraph.run` does

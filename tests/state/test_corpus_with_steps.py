@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from fork_server import DIED
 from test_corpus import PROGRAMS, expect_failure, servers, started  # noqa: F401
 
 from taskgraph.protocol.ending import STOPPED_EARLY
@@ -38,3 +39,16 @@ def test_it_is_kept(request, servers, program, tmp_path):  # noqa: F811
     assert resumed.status == 0, resumed.stderr
     assert re.search(r"goes on at (?!step 0$)", resumed.stderr, re.MULTILINE), resumed.stderr
     assert resumed.result == plain.result, resumed.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("program", ALONE, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path):  # noqa: F811
+    if program.stem in NOT_KEPT:
+        pytest.skip(NOT_KEPT[program.stem])
+    options = {"as_rank": 0, "with_steps": True, "repeats": True, "name": "corpus", "checkpoint": tmp_path / "saved"}
+    first = servers[0].run(program, tmp_path, checkpoint_every=1, **options)
+    assert first.status == DIED, first.stderr
+    second = servers[1].run(program, tmp_path, resume="require", **options)
+    assert second.status == 0, second.stderr
+    assert re.search("has given the same values|has no numbers", second.stderr), second.stderr

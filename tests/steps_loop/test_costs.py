@@ -51,7 +51,7 @@ def test_short_epochs_with_a_costly_state_are_not_searched_each_time_and_survive
     """
     done = run(write(tmp_path, source), env={"KILL": ""})
     assert done.status == 0 and "total 216" in done.stdout and "goes on at" in done.stderr, done
-    assert re.search(r"epoch \d\nepoch \d\n", done.stdout), done
+    assert re.search(r"epoch \d\n(saved\n){0,2}epoch \d\n", done.stdout), done  # a boundary, and the note of a step
 
 
 def test_a_dictionary_of_a_library_with_plain_data_counts_although_only_a_text_names_it():

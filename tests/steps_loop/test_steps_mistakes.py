@@ -68,7 +68,7 @@ UNSEEN = {
 OF_PROGRAM = {
     "an object": (
         "import sqlite3\nlink = sqlite3.connect(':memory:')\nfor step in tg.steps(3):\n    say(link)",
-        ["link is an object that cannot be kept", "tg.register", "tg.scratch", "keep=["],
+        ["link is an object of class sqlite3.Connection without a pickle", "tg.register", "tg.scratch", "keep=["],
     ),
     "within tg.run": ("tg.run(lambda comm: exec('for _ in tg.steps(3): pass'))", ["within tg.run"]),
     "enumerate": ("for i, step in enumerate(tg.steps(3)):\n    pass", ["tg.steps(enumerate(loader))"]),

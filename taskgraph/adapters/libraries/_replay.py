@@ -10,8 +10,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from taskgraph.adapters import not_protected
+from taskgraph.adapters import Unsaved, is_of_program, not_protected
+from taskgraph.adapters.loaders import checksum_of_item
 from taskgraph.state.register import register
+
+_SAME_BATCHES = "Let the batches follow from seeded generators, and from nothing that the steps change"
 
 
 class _Numbers:
@@ -35,6 +38,37 @@ def _data_sets(loader: object) -> Iterator[object]:
         yield from _data_sets(one)
 
 
+def _owners_of_data(loaders: Sequence[Any], makers: Sequence[object]) -> list[object]:
+    """Return the makers and the data sets, and then the samplers and collators that the program has defined."""
+    plain = [getattr(one, "base_dataloader", one) for one in loaders]
+    helpers = [getattr(one, name, None) for one in plain for name in ("sampler", "batch_sampler", "collate_fn")]
+    own = [one for one in helpers if is_of_program(type(one).__module__)]
+    return [*makers, *(one for loader in loaders for one in _data_sets(loader)), *own]
+
+
+def watched_data(loaders: Sequence[Any], *makers: object) -> Unsaved:
+    """Return what the batches come from, and what an `Epoch` with the same arguments does not save."""
+    return Unsaved(_owners_of_data(loaders, makers), but=(Number,))
+
+
+class _Noted:
+    """Stands for an iterator, and lets an epoch note each batch."""
+
+    def __init__(self, batches: Iterator[Any], epoch: Epoch) -> None:
+        self._batches, self._epoch = batches, epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        batch = next(self._batches)
+        self._epoch.last_batch = checksum_of_item(batch)
+        return batch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batches, name)
+
+
 class Epoch:
     """How far an epoch is, and the random numbers from which its batches follow. It is part of the state.
 
@@ -47,13 +81,20 @@ class Epoch:
     ----------
     number, fetches
         The epoch, and how often its loader was asked.
+    last_batch
+        A checksum of the last batch that has come through `noted`. 0: there is none.
     """
+
+    # A checkpoint of an earlier release lacks these.
+    last_batch = 0
+    _before_last: tuple[Any, ...] | None = None
+    _last_numbers: tuple[list[dict[str, object]], ...] = ()
 
     def __init__(self, loaders: Sequence[Any], *makers: object) -> None:
         if any(getattr(getattr(one, "base_dataloader", one), "persistent_workers", False) for one in loaders):
             why = "one with persistent workers, whose random numbers tg.protect cannot save"
             not_protected("the loader of the trainer", why, "Leave out persistent_workers=True")
-        self._numbers = _Numbers([*makers, *(one for loader in loaders for one in _data_sets(loader))])
+        self._numbers = _Numbers(_owners_of_data(loaders, makers))
         owners = [one for loader in loaders for one in (loader, getattr(loader, "sampler", None))]
         found = [getattr(one, "generator", None) for one in owners]
         self._generators = [torch.default_generator, *(one for one in found if isinstance(one, torch.Generator))]
@@ -61,27 +102,41 @@ class Epoch:
 
     def begin(self, number: int) -> None:
         """Note that the loader is about to get its iterator."""
-        self.number, self.fetches = number, 0
+        self.number, self.fetches, self.last_batch = number, 0, 0
         self._at_start = self._at_first = self._at_last = self._random()
 
     def fetch(self) -> None:
         """Note that it is about to be asked."""
-        self._at_last = self._random()
+        self._before_last, self._at_last = self._at_last, self._random()
+        self._last_numbers = self._numbers.save(), *self._last_numbers[:1]
         if not self.fetches:  # a sampler draws its seed now
             self._at_first = self._at_last
         self.fetches += 1
 
+    def noted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Return an iterator that stands for that of the loader."""
+        return _Noted(batches, self)
+
     def replay(self, start: Callable[[], object], fetch: Callable[[], object]) -> None:
-        """Make the same calls again. The last one has the same random numbers, since a loader may be a batch ahead."""
-        now, numbers = self._random(), self._numbers.save()
+        """Make the same calls again, and compare the last batch, which has to come through `noted`.
+
+        The last two calls find the same random numbers as the first time, since a loader may be a batch ahead.
+        """
+        now, numbers, last_batch = self._random(), self._numbers.save(), self.last_batch
+        states = {self.fetches - 2: self._before_last, self.fetches - 1: self._at_last} | {0: self._at_first}
+        earlier_numbers = {self.fetches - 1 - back: one for back, one in enumerate(self._last_numbers)}
         self._set(self._at_start)
         start()
         for at in range(self.fetches):
-            if at in (0, self.fetches - 1):
-                self._set(self._at_last if at else self._at_first)
+            if (state := states.get(at)) is not None:
+                self._set(state)
+            self._numbers.restore(earlier_numbers.get(at, []))
             fetch()
         self._set(now)
         self._numbers.restore(numbers)
+        if last_batch not in (0, self.last_batch):
+            why = "drawn again, and the last one before the saved step is another one than the first time"
+            not_protected("the sequence of the trainer's batches", why, _SAME_BATCHES)
 
     def _random(self) -> tuple[Any, ...]:
         return random.getstate(), np.random.get_state(), *(one.get_state() for one in self._generators)

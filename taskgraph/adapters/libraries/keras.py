@@ -8,7 +8,15 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from taskgraph.adapters import require, without_drawing, wrap, wrapped
+from taskgraph.adapters import (
+    declare,
+    declare_parts,
+    instances_of,
+    require,
+    without_drawing,
+    wrap,
+    wrapped,
+)
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 
@@ -28,6 +36,13 @@ def _assign(variables: Sequence[Any], values: Sequence[Any]) -> None:
 
 def _layers_of(layer: Any) -> list[Any]:
     return [layer, *(one for inner in getattr(layer, "layers", ()) for one in _layers_of(inner))]
+
+
+def _parts_of(layer: Any) -> list[Any]:
+    """Return what `variables` of a layer covers. Metrics and optimizers are not among it."""
+    require("Keras 3.16", layer, "_flatten_layers", "_seed_generators")
+    layers = layer._flatten_layers()
+    return [*layers[1:], *(one for inner in layers for one in inner._seed_generators), *layer.variables]
 
 
 def _save_layer(layer: Any) -> dict[str, Any]:
@@ -62,10 +77,15 @@ def _build_again(build: Callable[..., None], *arguments: Any, **keywords: Any) -
 
 
 def _save_optimizer(optimizer: Any) -> dict[str, Any]:
-    return {"built": optimizer.built, "variables": _values(optimizer.variables)}
+    trained = [one.path for one in getattr(optimizer, "_trainable_variables", ())]
+    return {"built": optimizer.built, "variables": _values(optimizer.variables), "trained": trained}
 
 
 def _restore_optimizer(optimizer: Any, state: dict[str, Any]) -> None:
+    if state["built"] and not optimizer.built and (paths := state.get("trained")):  # the first step has built it
+        found = [one for one in instances_of(_keras.Variable) if one.path in paths]
+        if sorted(one.path for one in found) == sorted(set(paths)):
+            optimizer.build(sorted(found, key=lambda one: paths.index(one.path)))
     _assign(optimizer.variables, state["variables"])
 
 
@@ -135,3 +155,6 @@ register("keras.Layer", save=_save_layer, restore=_restore_layer)
 register("keras.Optimizer", save=_save_optimizer, restore=_restore_optimizer)
 register("keras.Metric", save=_save_variables, restore=lambda metric, values: _assign(metric.variables, values))
 register("keras.Model", protect=_protect)
+declare_parts("keras.Layer", _parts_of)
+# A layer gives a tracker to each container among its attributes. That leads back into the layer, and a copy needs none.
+declare("keras.src.utils.tracking.Tracker", handle=True, reduce_state=lambda _: (type(None), ()))

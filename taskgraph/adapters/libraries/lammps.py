@@ -10,15 +10,8 @@ from typing import Any
 from taskgraph.adapters import not_protected
 from taskgraph.state.register import register
 
-_REMEDY = """\
-Before the loop, write
-    tg.register(
-        "lammps.lammps",
-        write=lambda lmp, directory: lmp.command(f"write_restart {directory}/restart"),
-        read=lambda lmp, directory: lmp.commands_string(f"clear\\nread_restart {directory}/restart\\n" + SETTINGS),
-        collective=True,
-    )
-  where SETTINGS are the commands of your input that a restart file lacks, such as its fixes"""
+# No registration is offered: `write_restart` between two runs with "pre no" changes the trajectory.
+_REMEDY = "Resume it from restart files of its own, with an input that gives it its fixes, dumps and computes again"
 
 
 def _say_so(_: Any) -> None:

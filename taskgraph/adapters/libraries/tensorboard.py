@@ -23,6 +23,11 @@ def _go_on_in(writer: Any, path: str, _: object) -> None:
     if hasattr(file, "filename"):  # it opens the file for each event. That of TensorFlow has a descriptor
         file.filename = os.fsencode(path)
     writer._file_name, writer._logdir = path, os.path.dirname(path)
+    cls = imported("torch.utils.tensorboard.SummaryWriter")
+    for owner in instances_of(cls) if cls is not None else ():  # after `close` it begins another file in this directory
+        is_owner = getattr(owner.file_writer, "event_writer", None) is writer
+        if is_owner and os.path.realpath(owner.log_dir) != writer._logdir:
+            owner.log_dir = writer._logdir
 
 
 def _event_files() -> Iterator[OpenFile]:

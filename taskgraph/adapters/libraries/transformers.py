@@ -6,8 +6,9 @@ attributes of callbacks, and the random numbers of a collator.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from taskgraph.adapters import declare, require, wrap, wrapped
@@ -16,6 +17,24 @@ from taskgraph.state.register import Marker, register, scratch
 
 _NEEDED = "_run_epoch", "_finalize_training", "_load_rng_state", "get_resumed_dataloader", "get_batch_samples"
 _MADE_AGAIN = "accelerator", "args", "train_dataset", "eval_dataset", "processing_class", "_memory_tracker"
+_PLACES = "output_dir", "logging_dir", "run_name"
+
+
+class _Arguments:
+    """What is state of the arguments of a trainer: where it writes, and the plain values that steps have changed."""
+
+    def __init__(self, args: Any) -> None:
+        self._values, self._first = vars(args), dict(vars(args))
+
+    def save(self) -> dict[str, object]:
+        plain = {name: one for name, one in self._values.items() if isinstance(one, int | float | str)}
+        return {name: one for name, one in plain.items() if name in _PLACES or one is not self._first.get(name)}
+
+    def restore(self, values: dict[str, object]) -> None:
+        self._values.update(values)
+        if os.path.realpath(self._values["output_dir"]) != os.path.realpath(unused := self._first["output_dir"]):
+            with suppress(OSError):  # it is not empty
+                os.rmdir(unused)
 
 
 class _Training:
@@ -27,14 +46,20 @@ class _Training:
         self._is_behind = self._is_fresh = self._has_ended = False
 
     def _restore(self, loader: Any) -> None:
-        from taskgraph.adapters.libraries._replay import Epoch
+        from taskgraph.adapters.libraries._replay import Epoch, watched_data
 
         trainer = self._trainer
         for one in (loader, *(getattr(trainer, name, None) for name in _MADE_AGAIN)):
             if one is not None:
                 scratch(one)
         self._epoch = Epoch([loader])
-        marker = self._steps(None, epoch=vars(self._epoch), scaler=trainer.accelerator.scaler)
+        marker = self._steps(
+            None,
+            epoch=vars(self._epoch),
+            scaler=trainer.accelerator.scaler,
+            arguments=[_Arguments(trainer.args)],
+            data=watched_data([loader]),
+        )
         self._marker = self._ending.enter_context(marker)
         step = next(marker, None)
         self._has_ended, self._is_fresh, self._is_behind = step is None, step == 0, True
@@ -57,7 +82,10 @@ class _Training:
             loader = trainer.get_resumed_dataloader(loader, skipped)
         done = skipped + self._epoch.fetches * trainer.args.gradient_accumulation_steps
         place = {"epochs_trained": call["epoch"], "steps_trained_in_current_epoch": done, "resume_from_checkpoint": ""}
-        with wrapped(trainer, get_resumed_dataloader=lambda *_: loader, _load_rng_state=lambda *_: None):
+        with ExitStack() as resuming:  # the trainer loads the random numbers last. No snapshot may see these wrappers
+            resuming.enter_context(
+                wrapped(trainer, get_resumed_dataloader=lambda *_: loader, _load_rng_state=lambda *_: resuming.close())
+            )
             plain(**call | place)
 
     def on_epoch_begin(self, plain: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
@@ -65,6 +93,7 @@ class _Training:
 
     def get_batch_samples(self, plain: Callable[..., Any], batches: Iterator[Any], *arguments: Any) -> Any:
         assert self._marker is not None
+        batches = self._epoch.noted(batches)
         if self._is_behind:
             count, self._is_behind = self._trainer.args.gradient_accumulation_steps, False
             self._epoch.replay(lambda: None, lambda: [next(batches, None) for _ in range(count)])
@@ -100,6 +129,7 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
     wrap(trainer, "train", train)
 
 
+register(_Arguments, save=_Arguments.save, restore=_Arguments.restore)
 register("transformers.trainer.Trainer", protect=_protect)
 # A look into one of these imports hundreds of modules.
 declare("transformers.utils.import_utils._LazyModule", handle=True)

@@ -41,6 +41,24 @@ def globals_given_attributes(code: types.CodeType) -> set[str]:
     return {variable for (name, variable), (then, _) in pairs if (name, then) == ("LOAD_GLOBAL", "STORE_ATTR")}
 
 
+def attributes_assigned(code: types.CodeType) -> set[str]:
+    """Return the names of the attributes that code assigns, of whatever object."""
+    operations = _operations(code) if _has(code, "STORE_ATTR") else []
+    return {attribute for name, attribute in operations if name == "STORE_ATTR"}
+
+
+def names_used(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the attributes that code reads or imports, and the own names of the functions that it reads in `names`."""
+    for name, argument in _operations(code):
+        if name in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"):
+            yield argument
+        elif name in ("LOAD_GLOBAL", "LOAD_NAME") and issubclass(type(names.get(argument)), _NAMED):
+            yield names[argument].__name__
+
+
+_NAMED = types.FunctionType, types.BuiltinFunctionType, type
+
+
 def targets_of_import(frame: types.FrameType) -> list[tuple[str, str]]:
     """Return the pairs of ``name as target`` of the import that a frame executes. `__import__` is not told them."""
     following = _operations(frame.f_code, after=frame.f_lasti)

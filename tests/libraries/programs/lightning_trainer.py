@@ -57,5 +57,6 @@ trainer = L.Trainer(
 )
 tg.protect(trainer)  # added
 trainer.fit(model, DataLoader(Noisy(x[:56], y[:56]), 4, shuffle=True), DataLoader(TensorDataset(x[56:], y[56:]), 4))
+trainer.validate(model, DataLoader(TensorDataset(x[56:], y[56:]), 4), verbose=False)
 if trainer.is_global_zero:
     print("\nRESULT", trainer.global_step, model.means, [one.sum().item() for one in model.parameters()])

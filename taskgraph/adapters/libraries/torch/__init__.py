@@ -117,6 +117,8 @@ declare("torch.Event", handle=True)
 declare(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), handle=True)
 
 declare_package("torch", restores_in_place=True)
+for _package in "torch._dynamo", "torch._inductor", "torch._functorch":
+    declare_package(_package, compiles=True)
 register_generators("torch", accelerators.DefaultGenerators())
 register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, fault=accelerators.fault_in)
 register_cursor(cursor.cursor_for)

@@ -295,6 +295,14 @@ class TensorKind(Kind):
         array = np.ndarray(tuple(value.shape), dtype, whole, size * value.storage_offset(), strides)
         return Memory(array, "tensor", element, whole)
 
+    def some_elements(self, value: Any, count: int) -> Memory | None:
+        """Return a copy of the numbers in the middle of a tensor on an accelerator."""
+        if not value.is_contiguous():
+            return None
+        torch.accelerator.synchronize(value.device)  # a copy waits only for the current stream
+        first = max(value.numel() - count, 0) // 2
+        return self.memory(value.detach().view(-1)[first : first + count].cpu())
+
     def place_on_device(self, value: Any) -> DevicePlace | None:
         """Return where a tensor lies in its storage on an accelerator."""
         if (storage := DeviceStorage.of(value)) is None:

@@ -1,0 +1,61 @@
+"""What the adapter of a library that makes steps may hand to its marker, beside plain state."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+from typing import Any
+
+from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.attributes import attributes_of
+from taskgraph.state.excerpts import Excerpts, changed, excerpts_of, outermost
+from taskgraph.state.gaps import Gap
+from taskgraph.state.origin import is_of_program
+
+_REMEDY = "Let it be an attribute of the model too. If the result does not depend on it, give it to tg.scratch"
+
+
+class IfPossible:
+    """State that is saved only while it can be, and has at most 64 MiB. Otherwise a restore leaves it as it is.
+
+    Attributes
+    ----------
+    items
+        The list that is saved, and restored in place.
+    """
+
+    def __init__(self, *items: object) -> None:
+        self.items: list[Any] = list(items)
+
+
+class Unsaved:
+    """Objects that are not saved, such as data sets. If steps change them, the job says ``NOT PROTECTED``.
+
+    Samples of their attributes are compared at each boundary: containers, arrays, generators of random numbers and
+    objects of the program. What the state contains anyway does not count, nor do caches.
+
+    Parameters
+    ----------
+    but
+        The types of the attributes that the adapter saves by itself.
+    """
+
+    def __init__(self, objects: Iterable[object], *, but: tuple[type, ...] = ()) -> None:
+        self._objects, self._but = list(objects), but
+        self._first: Excerpts | None = None
+
+    def changes(self, saved: Container[int]) -> Iterator[Gap]:
+        """Yield a gap for each value that differs from that at the first call, given the ids of what is saved."""
+        now = excerpts_of(dict(self._values(saved)), but=saved)
+        self._first = now if self._first is None else self._first
+        for path in outermost(changed(self._first, now)):
+            yield Gap(path, "changed by the steps, and tg.protect does not save it", _REMEDY)
+
+    def _values(self, saved: Container[int]) -> Iterator[tuple[str, object]]:
+        for owner in (one for one in self._objects if id(one) not in saved):
+            if type(owner) is list:
+                yield "a list of data", owner
+            is_own = is_of_program(type(owner).__module__)
+            for name, one in attributes_of(owner).items():
+                is_cache = "cache" in name or (name.startswith("_") and not is_own)
+                if not (is_cache or issubclass(type(one), self._but) or id(one) in SCRATCH_OBJECTS):
+                    yield f"{type(owner).__name__}.{name}", one

@@ -1,0 +1,190 @@
+"""Take a few numbers from each value of a state. Unlike a checksum, they show by how much a value differs."""
+
+from __future__ import annotations
+
+import collections
+import sys
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import compress, count, islice
+from math import gcd
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, attributes_without_caches, named
+from taskgraph.state.digest import checksum
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.kinds import DICT, OBJECT, SCRATCH, is_data, kind_of, size_of_data
+from taskgraph.state.origin import is_of_library, is_of_program, is_standard
+
+MOST_ELEMENTS = 128
+"""About so many elements of an array count, and so many of the last items of a list."""
+MOST_ARRAYS, MOST_OBJECTS = 1000, 10_000
+"""The search ends after so many. What is nearer to a variable comes first."""
+_MOST_COPIED = 1 << 20
+"""An array that NumPy can read only as a whole counts up to so many bytes."""
+
+_NUMBERS = frozenset({bool, int, float})
+_BFLOAT16 = 2.0**-7
+
+
+class Excerpt(NamedTuple):
+    """A part of one value.
+
+    Attributes
+    ----------
+    form
+        The shape of an array, the length of a list, or the checksum of a value without numbers.
+    numbers
+        Some of its numbers, as the bytes of floats.
+    precision
+        The relative distance of two neighbors of their type. 0: they are integers.
+    is_array, is_of_library
+        Whether it is an array or a tensor, and whether the nearest object around it is one of a library.
+    """
+
+    form: object
+    numbers: bytes = b""
+    precision: float = 0.0
+    is_array: bool = False
+    is_of_library: bool = False
+
+    @property
+    def values(self) -> NDArray[np.float64]:
+        """The numbers."""
+        return np.frombuffer(self.numbers)
+
+
+Excerpts = Mapping[str, Excerpt]
+"""Excerpts by path."""
+
+
+def some_of(array: NDArray[Any], most: int) -> Any:
+    """Return about so many elements from all over an array. A stride with a factor of the size might miss a column."""
+    stride = next(one for one in count(array.size // most or 1) if gcd(one, array.size) == 1)
+    return array.flat[::stride]
+
+
+def excerpts_of(
+    roots: Mapping[str, object], *, of_libraries: Container[str] = (), but: Container[int] | None = None
+) -> dict[str, Excerpt]:
+    """Return excerpts of the values that some variables lead to.
+
+    Parameters
+    ----------
+    of_libraries
+        The variables that belong to a library.
+    but
+        The ids of objects to skip. If it is given, the objects of libraries are skipped too, except for their arrays.
+    """
+    todo = collections.deque((path, value, path in of_libraries) for path, value in roots.items())
+    found: dict[str, Excerpt] = {}
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
+    arrays = 0
+    while todo and arrays < MOST_ARRAYS and len(seen) + len(found) < MOST_OBJECTS:
+        path, value, in_library = todo.popleft()
+        if not issubclass(type(value), ATOMS):
+            if id(value) in seen or id(value) in (but or ()):
+                continue
+            seen[id(value)] = value
+        with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
+            excerpt, parts = _look_at(value, enters_libraries=but is None)
+            if excerpt is not None:
+                found[path] = excerpt._replace(is_of_library=in_library)
+                arrays += excerpt.is_array
+            within = in_library if is_standard(type(value)) else not is_of_program(type(value).__module__)
+            todo.extend((path + label, one, within) for label, one in parts if _may_count(one, within))
+    return found
+
+
+def _may_count(value: Any, in_library: bool) -> bool:
+    """Return False for what libraries have many of: empty tables of hooks, flags and names."""
+    if not in_library:
+        return True
+    is_empty = type(value) in (dict, set, collections.OrderedDict) and not value
+    return not (is_empty or value is None or type(value) in (bool, str))
+
+
+def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Parts]:
+    """Return the excerpt of an object itself, and the objects that it refers to."""
+    cls = type(value)
+    if issubclass(cls, ATOMS):
+        return _of_atom(value), ()
+    kind, adapter = kind_of(value), adapter_of(cls)
+    if kind is SCRATCH or adapter.is_whole or is_of_library(value):
+        return None, ()
+    if adapter.is_given:
+        state = adapter.named_state(value) if adapter.named_state and enters_libraries else None
+        return None, named(state or {})
+    if isinstance(value, np.ndarray):
+        plain = np.asarray(value)
+        fields = [(f"[{name!r}]", plain[name]) for name in plain.dtype.names or ()]
+        return _of_array(plain), fields
+    if is_data(value) or hasattr(cls, "__dlpack__"):
+        return _of_data(value, kind or Kind()), () if kind is None else kind.parts(value)
+    if kind is None:
+        return None, ()
+    if cls in (list, tuple, collections.deque):
+        return _of_sequence(value)
+    if kind.has_hidden_state:
+        return Excerpt(checksum(kind.hidden(value))), ()
+    if kind is DICT or cls is set:
+        return Excerpt(len(value)), islice(kind.parts(value), MOST_OBJECTS // 10)
+    if not (enters_libraries or is_of_program(cls.__module__) or cls.__module__ == "types"):
+        return None, ()
+    return None, named(attributes_without_caches(value)) if kind is OBJECT else kind.parts(value)
+
+
+def _of_atom(value: Any) -> Excerpt | None:
+    if isinstance(value, int | float | complex | np.number) and (excerpt := _of_array(np.asarray(value))):
+        return excerpt._replace(is_array=False)
+    return Excerpt(checksum(value)) if isinstance(value, str | bytes | None) and len(value or "") < 1000 else None
+
+
+def _of_sequence(value: Any) -> tuple[Excerpt, Parts]:
+    last = list(islice(reversed(value), MOST_ELEMENTS))[::-1]
+    are_numbers = [type(one) in _NUMBERS or isinstance(one, np.floating | np.integer) for one in last]
+    numbers = np.array(list(compress(last, are_numbers)), np.float64).tobytes()
+    first = len(value) - len(last)
+    parts = [(f"[{first + at}]", one) for at, one in enumerate(last) if not are_numbers[at]]
+    is_exact = not any(isinstance(one, float | np.floating) for one in last)
+    return Excerpt(len(value), numbers, 0.0 if is_exact else sys.float_info.epsilon), parts
+
+
+def _of_array(array: NDArray[Any], element: str = "") -> Excerpt | None:
+    if array.dtype.kind not in "biufc":
+        return None
+    some = some_of(array, MOST_ELEMENTS)
+    precision = float(np.finfo(array.dtype).eps) if array.dtype.kind in "fc" else 0.0
+    if element == "bfloat16":  # NumPy reads its bits as integers
+        some, precision = (some.astype(np.uint32) << 16).view(np.float32), _BFLOAT16
+    numbers = some.astype(np.complex128).view(np.float64) if array.dtype.kind == "c" else some.astype(np.float64)
+    return Excerpt(array.shape, numbers.tobytes(), precision, is_array=True)
+
+
+def _of_data(value: Any, kind: Kind) -> Excerpt | None:
+    """Return the excerpt of a tensor or a table."""
+    if (memory := kind.memory(value)) is not None:
+        return _of_array(memory.array, memory.element)
+    if kind.is_on_device(value):
+        some = kind.some_elements(value, MOST_ELEMENTS)
+        return None if some is None else _of_array(some.array, some.element)
+    size = size_of_data(value) if is_data(value) else value.nbytes
+    return _of_array(np.asarray(value)) if 0 < size <= _MOST_COPIED else None
+
+
+def changed(before: Excerpts, after: Excerpts) -> Iterator[str]:
+    """Yield the paths of the values that differ. One that only one side has does not count."""
+    return (path for path, one in before.items() if path in after and one[:2] != after[path][:2])
+
+
+def outermost(paths: Iterable[str]) -> list[str]:
+    """Return some paths, without those that lie within an earlier one."""
+    found: list[str] = []
+    for path in paths:
+        if not any(path.startswith((f"{one}.", f"{one}[", f"{one} ")) for one in found[:100]):
+            found.append(path)
+    return found

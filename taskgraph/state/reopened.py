@@ -1,0 +1,116 @@
+"""Keep a file that a step of `taskgraph.steps` has opened for writing, and that stays open.
+
+Variables are restored before files go back, and nothing may be written or created in between. So a restored stream
+leads nowhere at first. `taskgraph.outputs.reopening` connects it to its file.
+"""
+
+from __future__ import annotations
+
+import csv
+import fcntl
+import gc
+import io
+import os
+import stat
+import weakref
+from typing import Any, NamedTuple, cast
+
+from taskgraph.state.files import DIALECT, WRITER, is_standard_stream
+from taskgraph.state.kind import Kind, Reduced
+
+
+class WritePlace(NamedTuple):
+    """The real path of a file, its size, the position of a stream in it, and whether that appends."""
+
+    path: str
+    size: int
+    offset: int
+    appends: bool
+
+
+waiting: weakref.WeakKeyDictionary[Any, WritePlace] = weakref.WeakKeyDictionary()
+"""The raw streams that were restored, and are not connected yet."""
+
+_CSV_WRITER = type(csv.writer(io.StringIO()))
+
+
+def _raw(stream: Any) -> Any:
+    binary = stream.buffer if type(stream) is io.TextIOWrapper else stream
+    return binary.raw if type(binary) is io.BufferedWriter else binary
+
+
+def can_be_reopened(value: object) -> bool:
+    """Return whether an object is a stream that only writes, to an ordinary file that has a name."""
+    try:
+        raw = _raw(value)
+        if type(raw) is not io.FileIO or raw.closed or raw.readable() or is_standard_stream(value):
+            return False
+        status = os.fstat(raw.fileno())
+    except (OSError, ValueError):  # it was detached
+        return False
+    return raw in waiting or (stat.S_ISREG(status.st_mode) and status.st_nlink > 0 and raw.fileno() > 2)
+
+
+def _place_of(stream: Any) -> WritePlace:
+    """Flush a stream, and return where it is."""
+    stream.flush()
+    if (raw := _raw(stream)) in waiting:
+        return waiting[raw]
+    fd = raw.fileno()
+    appends = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND)
+    return WritePlace(os.readlink(f"/proc/self/fd/{fd}"), os.fstat(fd).st_size, raw.tell(), appends)
+
+
+def reduce_output(value: Any) -> Reduced | None:
+    """Return how to make such a stream again, or a writer of the module `csv`. None: it is something else."""
+    if type(value) is _CSV_WRITER:
+        (file,) = (cast("Any", one).__self__ for _, one in WRITER.parts(value) if not isinstance(one, type))
+        dialect = {name: getattr(value.dialect, name) for name in (*DIALECT, "lineterminator")}
+        return _writes_rows, (file, dialect)
+    if not can_be_reopened(value):
+        return None
+    place = _place_of(value)
+    if type(value) is io.FileIO:
+        return _unconnected, (value.name, value.mode, tuple(place))
+    if type(value) is io.BufferedWriter:
+        return io.BufferedWriter, (value.raw,)
+    newline = next((one for one in gc.get_referents(value) if type(one) is str and one in ("\r", "\r\n")), None)
+    form = value.encoding, value.errors, newline, value.line_buffering, value.write_through
+    return _text, (value.buffer, form, vars(value), place.offset)
+
+
+def _unconnected(name: object, mode: str, place: tuple[Any, ...]) -> io.FileIO:
+    raw = io.FileIO(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), mode)
+    raw.name = name
+    waiting[raw] = WritePlace(*place)
+    return raw
+
+
+def _text(buffer: Any, form: tuple[Any, ...], attributes: dict[str, object], offset: int) -> io.TextIOWrapper:
+    text = io.TextIOWrapper(buffer, *form)
+    vars(text).update(attributes)
+    if offset:
+        text.write("")  # an encoding such as UTF-16 begins with a mark, which the file has already
+        text.flush()
+    return text
+
+
+def _writes_rows(file: Any, dialect: dict[str, Any]) -> Any:
+    return csv.writer(file, **dialect)
+
+
+class _FileToWrite(Kind):
+    """Such a stream, if it is open when a further loop begins."""
+
+    def content(self, value: Any) -> Any:
+        return tuple(_place_of(value)) if can_be_reopened(value) else ()
+
+    def fill(self, value: Any, content: Any) -> None:
+        if not content:
+            value.close()
+        elif not value.closed:
+            value.flush()
+            waiting[_raw(value)] = WritePlace(*content)
+
+
+FILE_TO_WRITE = _FileToWrite()

@@ -1,0 +1,142 @@
+"""Find all objects that keep a state from being saved: the very parts without a pickle, and not their owners."""
+
+from __future__ import annotations
+
+import collections
+import io
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from taskgraph.state.adapter import adapter_of, full_name
+from taskgraph.state.attributes import ATOMS, attributes_of, named
+from taskgraph.state.entries import Entry
+from taskgraph.state.files import is_file, is_for_reading
+from taskgraph.state.gaps import how_to_register
+from taskgraph.state.kinds import DICT, SCRATCH, reduced
+from taskgraph.state.origin import is_of_program
+from taskgraph.state.pickling import NO_TASK, CannotCopy, StatePickler
+from taskgraph.state.walk import Unkeepable, refuse
+from taskgraph.steps_loop.left_out import without_place
+
+_MOST_SEARCHED = 100_000
+
+
+class Culprit(NamedTuple):
+    """An object that cannot be saved.
+
+    Attributes
+    ----------
+    why, remedy
+        As in a `Gap`.
+    """
+
+    path: str
+    why: str
+    remedy: str = ""
+
+    @classmethod
+    def of(cls, error: Unkeepable) -> Culprit:
+        """Return the cause that an error names. Its text has the remedy."""
+        return cls(error.path, str(error).removeprefix(f"{error.path} is "))
+
+    def __str__(self) -> str:
+        return f"{self.path} is {self.why}" + f". {self.remedy}" * bool(self.remedy)
+
+
+def causes_in(
+    contents: Iterable[tuple[str, object]], entries: Mapping[str, Entry], known: Mapping[int, str], *, has_begun: bool
+) -> list[Culprit]:
+    """Return a cause for each class whose objects cannot be saved.
+
+    Parameters
+    ----------
+    contents
+        What a snapshot would pickle, by path.
+    entries, known
+        The places of the state, and the paths of the objects that are restored in place, by id.
+    has_begun
+        Whether steps have run, so that these objects are new.
+    """
+    found = dict(_refused(entries.values()))
+    paths = {id(one.slot.value): path for path, one in reversed(list(entries.items()))}
+    for holder, content in contents:
+        for value, error in _without_pickle(content, known):
+            if type(value) in found:
+                continue
+            path, owner = (paths[id(value)], None) if id(value) in paths else _search(value, holder, entries)
+            if type(value).__name__ == "SwigPyObject" and (proxy := entries.get(path.rpartition(".")[0])):
+                path, value = proxy.slot.path, proxy.slot.value  # the program knows only the proxy
+            if isinstance(error, CannotCopy):
+                found[type(value)] = Culprit(path, f"an object that cannot be kept: {error}")
+                continue
+            is_copied = owner is not None and not is_of_program(type(owner).__module__)
+            has_no_place = is_copied or (has_begun and without_place({id(value): value}, entries, known) is not None)
+            remedy = how_to_register(type(value), is_made_in_loop=has_begun or is_copied, has_place=not has_no_place)
+            found[type(value)] = Culprit(path, f"an object of class {full_name(type(value))} without a pickle", remedy)
+    return list(found.values())
+
+
+def _refused(entries: Iterable[Entry]) -> Iterator[tuple[type, Culprit]]:
+    """Yield the objects that a walk refuses, the nearest one of each class last."""
+    for entry in reversed(list(entries)):
+        path, value = entry.slot[:2]
+        is_read = is_file(type(value)) and is_for_reading(value)
+        try:
+            if not (is_read or entry.kind is SCRATCH or adapter_of(type(value)).is_given):
+                refuse(path, value)
+        except Unkeepable as error:
+            yield type(value), Culprit.of(error)
+
+
+class _Tracer(StatePickler):
+    """Goes on after an object that has no pickle."""
+
+    def __init__(self, known: Mapping[int, str]) -> None:
+        super().__init__(io.BytesIO(), known, NO_TASK, [], is_state=True)
+        self.left_out = {}
+        self.refused: list[tuple[Any, Exception]] = []
+
+    def reducer_override(self, value: Any) -> Any:
+        try:
+            made = super().reducer_override(value)
+            is_plain = not isinstance(value, type | types.FunctionType) and type(value) not in self.dispatch_table
+            return reduced(value) if made is NotImplemented and is_plain else made
+        except Exception as error:  # classes refuse by exceptions of any type
+            self.refused.append((value, error))
+            return int, ()
+
+
+def _without_pickle(content: object, known: Mapping[int, str], depth: int = 4) -> Iterator[tuple[Any, Exception]]:
+    """Yield the objects within a content that refuse a pickle. One that does so because of a part does not count."""
+    tracer = _Tracer(known)
+    with suppress(Exception):
+        tracer.dump(content)
+    for value, error in tracer.refused:
+        has_parts = depth and not isinstance(error, CannotCopy)
+        parts = list(_without_pickle(attributes_of(value), {**known, id(value): ""}, depth - 1)) if has_parts else []
+        yield from parts or [(value, error)]
+
+
+def _search(part: object, holder: str, entries: Mapping[str, Entry]) -> tuple[str, object]:
+    """Return the path of a part within an object that is pickled as a whole, and that object."""
+    wholes = [one.slot for one in entries.values() if one.is_opaque]
+    todo = collections.deque[tuple[str, Any, object]]((one.path, one.value, one.value) for one in wholes)
+    seen: set[int] = set()
+    while todo and len(seen) < _MOST_SEARCHED:
+        path, value, owner = todo.popleft()
+        if value is part:
+            return path, owner
+        if id(value) not in seen and not issubclass(type(value), ATOMS):
+            seen.add(id(value))
+            todo.extend((path + label, one, owner) for label, one in _parts_of(value))
+    return f"a part of {holder}", object()
+
+
+def _parts_of(value: Any) -> Iterable[tuple[str, object]]:
+    if issubclass(type(value), dict):
+        return DICT.parts(value)
+    if type(value) in (list, tuple):
+        return ((f"[{at}]", one) for at, one in enumerate(value))
+    return named(attributes_of(value))
