@@ -41,7 +41,7 @@ _CHOICES = {
     "resume": Resuming,
     "array": ArrayUse,
 }
-_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter")
+_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter", "balance")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -120,6 +120,8 @@ class Config:
     """Backup replicas of each task, at least 0."""
     placement: Placement = "buddy"
     """``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait."""
+    balance: int = 0
+    """1: a graph measures its tasks, and moves them to other ranks when that pays."""
     protect_every: int | Literal["auto"] | None = None
     """Number of epochs between two snapshots of the protected state, at least 1; ``"auto"``: they take 1 % of the time,
     and a small state is saved in each epoch; None: like ``"auto"``, but 1 if a task overrides ``committed``."""

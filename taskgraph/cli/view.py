@@ -15,7 +15,7 @@ from rich.text import Text
 
 from taskgraph.cli.jobs import Found
 from taskgraph.record import words
-from taskgraph.record.model import RankRecord, Record, Times
+from taskgraph.record.model import RankRecord, Record, TaskTime, Times
 from taskgraph.record.stragglers import Stragglers, find_stragglers
 from taskgraph.record.words import counted, duration, percent, printable
 from taskgraph.spelling import size
@@ -89,7 +89,10 @@ def as_json(job: Found, *, with_ranks: bool = False) -> dict[str, Any]:
         "failures": record.failures,
         "stragglers": slow and {"ranks": slow.ranks, "hosts": slow.hosts, "text": str(slow)},
     }
-    return fields | ({"ranks": [_rank_as_json(job, one) for one in record.ranks]} if with_ranks else {})
+    if with_ranks:
+        fields["ranks"] = [_rank_as_json(job, one) for one in record.ranks]
+        fields["task_times"] = [asdict(one) for one in record.task_times]
+    return fields
 
 
 def _rank_as_json(job: Found, rank: RankRecord) -> dict[str, Any]:
@@ -143,6 +146,11 @@ def overview(job: Found, rows: int | None, host: str | None = None, width: int =
     ranks = [one for one in record.ranks if host in (None, one.host)]
     room = len(ranks) if rows is None else max(rows - len(Console(width=width).render_lines(head)) - 3, 4)
     tables = [_ranks_table(job, ranks, slow)] if len(ranks) <= room else _digest(job, ranks, slow, room)
+    shown = {one.rank for one in ranks}
+    times = [one for one in record.task_times if one.rank in shown]
+    lines = len(times) if rows is None else room - sum(table.row_count + 3 for table in tables)
+    if times and lines > 0:
+        tables.append(_tasks_table(times[:lines], record.num_tasks if host is None else len(times)))
     if width < _NARROW:
         tables = [_without(table, _BAR_HEADER, "saves") for table in tables]
     return Group(_title(job), head, *(part for table in tables for part in (Text(), table)))
@@ -277,6 +285,15 @@ def _ranks_table(job: Found, ranks: Sequence[RankRecord], slow: Stragglers | Non
             table.add_row(number, _text(one.host), tasks, memory, *_shares(_times(job, one)), now)
         else:
             table.add_row(number, _text(one.host), "gone", style="dim")
+    return table
+
+
+def _tasks_table(times: Sequence[TaskTime], of_all: int) -> Table:
+    table = _table(">task", ">rank", ">in an epoch", _BAR_HEADER)
+    for one in times:
+        bar = "█" * round(_BAR * max(one.seconds, 0) / times[0].seconds) if one.seconds <= times[0].seconds > 0 else ""
+        table.add_row(str(one.task), str(one.rank), duration(one.seconds), Text(bar, "green"))
+    table.caption = f"the slowest of {counted(of_all, 'task')}" if len(times) < of_all else None
     return table
 
 

@@ -12,7 +12,7 @@ from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.errors import EpochAborted, TaskgraphError
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol import messages as do
-from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History, in_current_history
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
@@ -64,16 +64,20 @@ class HostSnapshots:
 
     def declare(self, replica: Replica) -> None:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
-        before = self._snapshot_writers.pop(replica.id, None)
-        if before is not None:
-            before.close()
-        at_once = not failures_before(self._generation)
+        self.release(replica.id)
+        at_once = not generations_before(self._generation)
         form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.framework.parts is not None)
         writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, at_once=at_once)
         if replica.framework.parts is not None:
             replica.framework.parts.memory = writer.pool
         if self._checkpoints is not None:
             self._checkpoints.declare(replica)
+
+    def release(self, task: TaskId) -> None:
+        """Give up the memory for the snapshots of a task. Complete ones stay until a commit frees them."""
+        before = self._snapshot_writers.pop(task, None)
+        if before is not None:
+            before.close()
 
     def restore_from_checkpoint(self, checkpoint: Name, replica: Replica) -> Epoch:
         """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called."""

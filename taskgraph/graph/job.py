@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from taskgraph.config import Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
@@ -38,6 +42,11 @@ class Job(BaseJob):
         Number of backup replicas of each task.
     placement
         ``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait.
+    weights
+        The work of each task in any unit: a sequence of numbers, or a function of the task id. Ranks get equal shares
+        of it, also when they take over from a dead one. None: tasks are equal.
+    place
+        Called as ``place(task_id, num_ranks)``; returns the rank on which the task starts. None: `weights` decide.
     checkpoint
         Directory or URL for checkpoints, which is also searched at the start; None: no checkpoints.
     checkpoint_every
@@ -69,6 +78,40 @@ class Job(BaseJob):
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
     _is_main = False
+
+    def __init__(
+        self,
+        name: str,
+        num_tasks: int,
+        *,
+        epochs: int | None = None,
+        backups: int | None = None,
+        placement: Placement | None = None,
+        weights: Weights | None = None,
+        place: Place | None = None,
+        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint_every: int | str | timedelta | None = None,
+        resume: Resuming | None = None,
+        inputs: object = None,
+        seed: int | None = None,
+        etcd: str | Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(
+            name,
+            num_tasks,
+            epochs=epochs,
+            backups=backups,
+            placement=placement,
+            checkpoint=checkpoint,
+            checkpoint_every=checkpoint_every,
+            resume=resume,
+            inputs=inputs,
+            seed=seed,
+            etcd=etcd,
+            **options,
+        )
+        self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 
     @property
     def results(self) -> list[Any]:
@@ -137,7 +180,7 @@ class Job(BaseJob):
         module = sys.modules.get(getattr(program.build, "__module__", None) or "__main__")
         audit = partial(GraphAudit, {} if module is None else vars(module))
         program = replace(program, protect_objects=ProtectedObjects, audit=audit, codec=GraphCodec)
-        program = replace(program, take_results=self._take_results)
+        program = replace(program, take_results=self._take_results, place=self._placing)
         self._encoded, self._results, self._is_main = None, None, False
         if self.config.random_streams:
             seed = self.config.seed

@@ -20,8 +20,8 @@ def first_generation(attempt: int) -> Generation:
     return attempt * GENERATIONS
 
 
-def failures_before(generation: Generation) -> int:
-    """Return how many failures the attempt had survived when this generation started."""
+def generations_before(generation: Generation) -> int:
+    """Return how many generations the attempt had before this one. Each has ended with a failure or a move."""
     return generation % GENERATIONS
 
 

@@ -14,12 +14,12 @@ from itertools import accumulate, chain, islice
 from operator import sub
 
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
-from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout
-from taskgraph.protocol.task_ranges import runs, spread, tasks_of, to_ranges
+from taskgraph.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +35,10 @@ class Decision:
         generation.
     layout
         The replicas of each task.
+    weights
+        The work of each task, as the user has given it or the job has measured it. Empty: it is not known.
+    is_move
+        Whether the generation begins without a death (`taskgraph.protocol.moves`).
     boundary
         The boundary to resume from.
     holders
@@ -65,7 +69,7 @@ class Decision:
     earlier
         Number and resume boundary of each generation of earlier attempts. See `taskgraph.protocol.attempts`.
     why
-        The reason for this boundary. The log and the user see this text.
+        The reason for this boundary, or for the move. The log and the user see this text.
     by
         The sidecar that decided.
     """
@@ -73,6 +77,8 @@ class Decision:
     generation: Generation
     host_of: Mapping[Rank, Host]
     layout: Layout
+    weights: tuple[int, ...] = ()
+    is_move: bool = False
     boundary: Epoch
     holders: tuple[frozenset[Host], ...]
     rebuild: tuple[TaskId, ...] = ()
@@ -102,9 +108,9 @@ class Decision:
         object.__setattr__(self, "ranks_of", {host: tuple(ranks) for host, ranks in ranks_of.items()})
 
     @property
-    def follows_failure(self) -> bool:
-        """Whether ranks were lost earlier in the same attempt."""
-        return failures_before(self.generation) > 0
+    def is_first(self) -> bool:
+        """Whether an attempt begins with this generation. Each other one follows a failure, or is a move."""
+        return not generations_before(self.generation)
 
     @property
     def history(self) -> History:
@@ -124,6 +130,8 @@ class Decision:
                 "hosts": list(self.ranks_of),
                 "ranks": _differences(self.ranks_of.values()),
                 "layout": _counted(self.layout.runs),
+                "weights": counted(self.weights),
+                "move": self.is_move,
                 "boundary": self.boundary,
                 "holders": _counted(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
@@ -161,6 +169,8 @@ class Decision:
                 generation=int(read["generation"]),
                 host_of=dict(pairs),
                 layout=Layout(spread(_uncounted(*read["layout"]))),
+                weights=spread(read["weights"]),
+                is_move=bool(read["move"]),
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
                 rebuild=_between(read["rebuild"]),

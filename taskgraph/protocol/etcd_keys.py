@@ -18,6 +18,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.inventory import HostInventory
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 
 
@@ -56,6 +57,14 @@ class Decided:
     """A generation has begun."""
 
     decision: Decision
+
+
+@dataclass(frozen=True, slots=True)
+class MoveRequested:
+    """The root wants this generation to begin, with tasks on other ranks."""
+
+    generation: Generation
+    move: Move
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +155,7 @@ class JobRequest(Enum):
 
 Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
 JobEvent: TypeAlias = (
-    RankDead | HostKnown | HostSilent | InventoryPublished | Decided | Ended | Checkpoints | JobRequest
+    RankDead | HostKnown | HostSilent | InventoryPublished | MoveRequested | Decided | Ended | Checkpoints | JobRequest
 )
 
 
@@ -161,6 +170,8 @@ def decode_key(key: str, value: bytes) -> JobEvent | None:
             return InventoryPublished(int(generation), HostInventory.decode(value))
         case ["gen", _, "decision"]:
             return Decided(Decision.decode(value))
+        case ["gen", generation, "move"]:
+            return MoveRequested(int(generation), Move.decode(value))
         case ["status"]:
             return Ended(Ending.decode(value))
         case ["checkpoint", what, *_]:
@@ -342,6 +353,12 @@ def begin_generation(decision: Decision, newest: Name | None = None) -> Write:
     if newest is not None:
         entries[NEWEST] = str(newest).encode()
     return Write(entries, (key, *excluded_by_status()))
+
+
+def request_move(asked: MoveRequested) -> Write:
+    """Return the transaction that asks for a move, unless its generation has begun or the job is over."""
+    key = f"gen/{asked.generation}/move"
+    return Write({key: asked.move.encode()}, (key, decision_key(asked.generation), STATUS))
 
 
 def request_checkpoint(wanted: CheckpointWanted) -> Write:

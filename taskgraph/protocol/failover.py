@@ -3,12 +3,12 @@
 A sidecar runs on each rank and in the keeper of each host. Each of its writes to etcd is idempotent, or creates a key
 that must be absent. So any sidecar may write, and the first write counts. The rules:
 
-1. Only a tombstone of a rank that the newest decision lists starts the next generation.
+1. Only a tombstone of a rank that the newest decision lists starts the next generation, or the request for a move.
 2. A host first fences the old generation, then publishes its snapshots.
 3. Publishing never waits for user code.
 4. The first live sidecars in line get the inventories, and any of them may decide once every live host has published.
    They start one after another, so as a rule only one does the work.
-5. A host that knows that the job is over answers a tombstone with the status of the job.
+5. A host that knows that the job is over answers a tombstone or a move with the status of the job.
 6. No sidecar reports its own host as silent.
 7. A sidecar that has slept, or whose own host is silent, reports no host as silent until one lease has passed. All
    hosts may have slept together.
@@ -35,6 +35,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import ALONE_S, Ending, status_of_dead
 from taskgraph.protocol.etcd_keys import Write, declare_dead, reports_silent_host
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.resume import decide
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 
@@ -345,6 +346,8 @@ class Failover:
         self._death_reports = DeathReports(str(sidecar_id))
         self._live_hosts: Counter[Host] = Counter()  # in the order of the decision, with their numbers of live ranks
         self._newly_dead: set[Rank] = set()  # of the newest generation
+        self._moves: dict[Generation, Move] = {}
+        self._has_asked_for_move = False
         self._fenced: Generation = -1
         self._decision_scheduled: Generation = -1
         self._end_scheduled: Generation = -1
@@ -392,8 +395,12 @@ class Failover:
 
     @property
     def failure_known(self) -> bool:
-        """Whether a rank of the newest generation is dead, or a death report is pending. Used by `outage.gives_up`."""
-        return bool(self._newly_dead) or self._death_reports.are_pending
+        """Whether the job waits for the next generation, or a death report is pending. Used by `outage.gives_up`."""
+        return self._is_generation_over or self._death_reports.are_pending
+
+    @property
+    def _is_generation_over(self) -> bool:
+        return bool(self._newly_dead) or (self._newest is not None and self._newest.generation + 1 in self._moves)
 
     def has_died(self, rank: Rank) -> bool:
         """Return True if a rank has died, and has not just left before the others after the end of the job."""
@@ -405,10 +412,10 @@ class Failover:
     def must_write(self, generation: Generation) -> bool:
         """Return True if the status must be in etcd before any rank leaves. Called at `Conclude`.
 
-        Ranks outside the generation, and sidecars that have seen a tombstone, learn of the end only from etcd. Another
-        thread than the sidecar's may call this, so it must not iterate over anything.
+        Ranks outside the generation, and sidecars that have seen a tombstone or a move, learn of the end only from
+        etcd. Another thread than the sidecar's may call this, so it must not iterate over anything.
         """
-        return generation > 0 or bool(self._dead) or self._death_reports.are_pending
+        return generation > 0 or bool(self._dead) or self._death_reports.are_pending or self._has_asked_for_move
 
     # ---- changes in etcd ----
 
@@ -421,6 +428,8 @@ class Failover:
                     self._on_tombstone(rank, tombstone)
                 case etcd_keys.InventoryPublished(generation, inventory):
                     self._inventories.setdefault(generation, {})[inventory.host] = inventory
+                case etcd_keys.MoveRequested(generation, move):
+                    self._moves[generation] = move
                 case etcd_keys.Decided(decision):
                     self._decided(decision, actions)
                 case etcd_keys.HostSilent(host):
@@ -468,7 +477,7 @@ class Failover:
             for item in found
             if isinstance(item, etcd_keys.InventoryPublished) and item.generation == generation
         }
-        if self._newly_dead and self._sidecar_id.host in self._live_hosts:
+        if self._is_generation_over and self._sidecar_id.host in self._live_hosts:
             self._schedule_publishing(generation, actions)
 
     def _decided(self, decision: Decision, actions: list[FailoverAction]) -> None:
@@ -571,16 +580,21 @@ class Failover:
 
     # ---- the next generation ----
 
+    def ask_move(self, generation: Generation, move: Move) -> FailoverActions:
+        """Ask for a move that ends a generation; on its root."""
+        self._has_asked_for_move = True
+        return (Transact(etcd_keys.request_move(etcd_keys.MoveRequested(generation + 1, move))),)
+
     def _advance(self, actions: list[FailoverAction]) -> None:
         if self._death_reports.are_pending:
             actions += [Transact(write) for write in self._death_reports.to_retry(self._dead)]
         if self._newest is None:
             return
-        if self._newly_dead and not self.over:
+        if self._is_generation_over and not self.over:
             self._fence(self._newest.generation + 1, actions)
         if self._sidecar_id.rank is not None and self._sidecar_id.rank in self._dead:
             self._leave_as_dead(self._sidecar_id.rank, actions)
-        elif self._newly_dead and self._sidecar_id.host in self._live_hosts and not self.over:
+        elif self._is_generation_over and self._sidecar_id.host in self._live_hosts and not self.over:
             self._schedule_decision(self._newest.generation + 1, actions)
 
     def _leave_as_dead(self, own: Rank, actions: list[FailoverAction]) -> None:
@@ -720,6 +734,7 @@ class Failover:
             placement=self._placement,
             by=str(self._sidecar_id),
             checkpoint=self._checkpoint,
+            move=self._moves.get(before.generation + 1),
         )
         if isinstance(result, Ending):
             return _end_job(before.generation, result)

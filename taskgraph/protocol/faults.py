@@ -187,6 +187,7 @@ def draw(
     hosts: bool = False,
     backups: bool = True,
     at_end: bool = True,
+    moves: bool = False,
 ) -> list[Fault]:
     """Draw kills of ranks, and of whole hosts if wanted, at any phase. At least one rank is spared.
 
@@ -200,6 +201,8 @@ def draw(
         Whether snapshots are copied to backups, so that a fault may hit during a copy.
     at_end
         Whether a fault may hit when all tasks have ended. A loop program then loses its result.
+    moves
+        Whether the job moves tasks. A move has the points of a recovery, and half of the first faults hit there.
     """
     names = list(dict.fromkeys(host_of))
     spared = rng.randrange(len(host_of))
@@ -215,8 +218,10 @@ def draw(
         if not faults or rng.random() < 0.6:  # else in the same epoch as the one before
             epoch = rng.randrange(epochs)
         phase, fault_epoch = _phase(rng, faults, backups, at_end), epoch
-        if phase.startswith("recovery"):
-            fault_epoch = min(fault.epoch for fault in faults if not fault.phase.startswith("recovery"))
+        if moves and not faults and rng.random() < 0.5:
+            phase, fault_epoch = f"recovery.{rng.choice(PHASES['recovery'])}", 0
+        elif phase.startswith("recovery"):
+            fault_epoch = min(fault.epoch for fault in faults)
         nth = rng.choice((1, 1, 1, 2, 3))
         whom = {"host": names.index(host_of[rank])} if whole_host and rng.random() < 0.5 else {"rank": rank}
         action: Action = "kill-host" if whole_host else "kill"

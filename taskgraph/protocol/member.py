@@ -174,6 +174,11 @@ class Member:
         """Whether the boundary at the end of the running epoch has a snapshot."""
         return self._progress.plan.is_due(self.boundary + 1)
 
+    @property
+    def safe(self) -> Epoch:
+        """The newest boundary that this rank knows to be safe."""
+        return self._progress.safe
+
     # ---- from one generation to the next ----
 
     def interrupted(self) -> None:
@@ -606,6 +611,11 @@ class FastMember(Member):
     def saves_next(self) -> bool:
         """Whether the boundary at the end of the running epoch has a snapshot."""
         return super().saves_next if self.fast_commit is None else self.fast_commit.saves_next
+
+    @property
+    def safe(self) -> Epoch:
+        """The newest boundary that this rank knows to be safe."""
+        return super().safe if self.fast_commit is None else self.fast_commit.safe
 
     @property
     def is_behind(self) -> bool:

@@ -57,6 +57,8 @@ class Topic(IntEnum):
     generation."""
     FENCED = 13
     """To a rank of an old generation: the newer generation does not include it. Valid in any generation."""
+    TIMES = 14
+    """To the parent: the times of the tasks of a subtree (`balance.Report`)."""
     RESULTS = 20
     """To the parent, and then to the children: what tasks have returned from ``exit`` (`engine.worker.results`)."""
 

@@ -5,7 +5,8 @@ At the start, replicas of a task go to different hosts while there are any, then
 After a failure, a live primary keeps its task. Otherwise a spare, which runs no task, or else a live backup takes over,
 if its host has the snapshot to resume from. Otherwise the least loaded rank of a host that has this snapshot takes
 over. A task that has to be rebuilt goes to the least loaded rank. Missing backups are replaced, on other hosts while
-there are any.
+there are any. If tasks have weights, the tasks of a dead rank go to the ranks with the least work, on the hosts that
+have their snapshots.
 
 The name of a host may say on which node it is (`on_node`). Then other nodes come before other hosts of the same node.
 """
@@ -16,17 +17,14 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from taskgraph.config import Placement
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.task_ranges import runs, spread, tasks_of
+from taskgraph.protocol.weights import PIECES
 
 _ON = " on "
-PIECES = 64
-"""If ranks have more tasks than this, neighboring tasks are placed together, in so many pieces per rank.
-
-So a layout takes no longer with more tasks, and neighbors mostly stay together when a backup takes over.
-"""
 
 
 def on_node(host: Host, node: str | None) -> Host:
@@ -129,6 +127,11 @@ class Layout:
         return self._backups.get(rank, ())
 
     @property
+    def primaries(self) -> tuple[Rank, ...]:
+        """The rank that runs each task."""
+        return spread((len(tasks), ranks[0]) for tasks, ranks in self.runs)
+
+    @property
     def load(self) -> int:
         """The largest number of tasks that a rank runs."""
         return max(map(len, self._primaries.values()))
@@ -138,7 +141,21 @@ class Layout:
         return min(len(ranks) for ranks in self.replicas) - 1
 
 
-def assign(num_tasks: int, hosts: Sequence[Host], backups: int, placement: Placement) -> Layout:
+class Placed(NamedTuple):
+    """Where the user wants the tasks: the rank and the weight of each (`taskgraph.protocol.weights.coarse`)."""
+
+    primaries: tuple[Rank, ...] = ()
+    weights: tuple[int, ...] = ()
+
+
+def workers_among(ranks: int, backups: int, placement: Placement) -> int:
+    """Return how many ranks of a new job run tasks. These are the first ones."""
+    return max(1, ranks // (1 + backups)) if placement == "dedicated" else ranks
+
+
+def assign(
+    num_tasks: int, hosts: Sequence[Host], backups: int, placement: Placement, primaries: Sequence[Rank] = ()
+) -> Layout:
     """Lay out the tasks of a new job.
 
     Parameters
@@ -150,22 +167,26 @@ def assign(num_tasks: int, hosts: Sequence[Host], backups: int, placement: Place
     placement
         ``"buddy"``: every rank runs tasks and backs up tasks of others. ``"dedicated"``: the first ``N // (1 +
         backups)`` ranks run tasks, the others only hold backups.
+    primaries
+        The rank of each task. Empty: all ranks get the same number of tasks.
     """
     ranks = range(len(hosts))
-    workers = len(hosts)
-    if placement == "dedicated":
-        workers = max(1, len(hosts) // (1 + backups))
+    workers = workers_among(len(hosts), backups, placement)
     pieces = min(num_tasks, PIECES * workers)
     candidates = ranks if placement != "dedicated" or workers == len(hosts) else ranks[workers:]
     load = Load(candidates)
-    replicas = []
-    for piece in range(pieces):
-        # Neighboring tasks get neighboring ranks: in blocks if there are more tasks than ranks, else spread out.
-        primary = piece * workers // pieces
+
+    def with_backups(primary: Rank) -> tuple[Rank, ...]:
         chosen = _backups(primary, hosts, backups, load)
         for rank in chosen:
             load.add(rank)
-        replicas.append((primary, *chosen))
+        return primary, *chosen
+
+    if primaries:
+        parts = runs((task * pieces // num_tasks, primary) for task, primary in enumerate(primaries))
+        return Layout(spread((len(tasks), with_backups(primary)) for tasks, (_, primary) in parts))
+    # Neighboring tasks get neighboring ranks: in blocks if there are more tasks than ranks, else spread out.
+    replicas = [with_backups(piece * workers // pieces) for piece in range(pieces)]
     return Layout(tuple([replicas[task * pieces // num_tasks] for task in range(num_tasks)]))
 
 
@@ -201,6 +222,7 @@ def relocate(
     holders: Sequence[Set[Host]],
     backups: int,
     placement: Placement,
+    weights: Sequence[int] = (),
 ) -> Layout:
     """Lay out the tasks again after a failure.
 
@@ -214,6 +236,8 @@ def relocate(
         By task: the live hosts that hold the snapshot to resume from. Empty: the task is rebuilt.
     backups
         Wanted for each task. With too few ranks, tasks get fewer.
+    weights
+        The work of each task. Empty: it is not known.
     """
     size = -(-len(before.replicas) // (PIECES * len(host_of)))
     pieces = [
@@ -223,10 +247,11 @@ def relocate(
     ]
     load = Counter(rank for _, replicas, _ in pieces for rank in replicas if rank in host_of)
     spares = [] if placement == "dedicated" else [rank for rank in host_of if not before.primaries_of(rank)]
+    heirs = _heirs(pieces, weights, host_of) if weights and placement != "dedicated" else {}
     primaries = []
-    for _, replicas, holding in pieces:
+    for tasks, replicas, holding in pieces:
         idle_first = sorted(spares, key=lambda rank: rank not in replicas) if replicas[0] not in host_of else []
-        primary = new_primary([*idle_first, *replicas], host_of, holding, load)
+        primary = heirs[tasks] if tasks in heirs else new_primary([*idle_first, *replicas], host_of, holding, load)
         spares = [rank for rank in spares if rank != primary]
         if primary not in replicas:
             load[primary] += 1
@@ -245,6 +270,27 @@ def relocate(
                 idle.add(rank)
         after.append((len(tasks), tuple(kept[: backups + 1])))
     return Layout(spread(after))
+
+
+def _heirs(
+    pieces: Sequence[tuple[range, Sequence[Rank], Set[Host]]], weights: Sequence[int], host_of: Mapping[Rank, Host]
+) -> dict[range, Rank]:
+    """Share out the pieces of dead ranks, the heaviest first, each to the rank with the least work that can run it."""
+    work = dict.fromkeys(host_of, 0)
+    orphans = []
+    for tasks, replicas, holding in pieces:
+        weight = sum(weights[tasks.start : tasks.stop])
+        if replicas[0] in host_of:
+            work[replicas[0]] += weight
+        else:
+            orphans.append((weight, tasks, replicas, holding))
+    heirs = {}
+    for weight, tasks, replicas, holding in sorted(orphans, key=lambda orphan: -orphan[0]):
+        able = (rank for rank, host in host_of.items() if not holding or host in holding)
+        *_, heir = min((work[rank], rank not in replicas, rank) for rank in able)
+        heirs[tasks] = heir
+        work[heir] += weight
+    return heirs
 
 
 def new_primary(

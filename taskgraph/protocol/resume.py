@@ -18,8 +18,9 @@ Neighboring tasks with the same replicas and snapshots are handled as one, a gro
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 
 from taskgraph.config import Placement
@@ -29,6 +30,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History, current_of, in_current_history, still_true
 from taskgraph.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.protocol.moves import Move, is_ready, may_move, moved, oldest_for_move
 from taskgraph.protocol.placement import relocate
 from taskgraph.protocol.task_ranges import spread, tasks_of, to_ranges
 
@@ -82,7 +84,11 @@ def newest_committed(before: Decision, inventories: Iterable[HostInventory], saf
 
 
 def resume(
-    before: Decision, inventories: Mapping[Host, HostInventory], history: History, checkpoint: Name | None = None
+    before: Decision,
+    inventories: Mapping[Host, HostInventory],
+    history: History,
+    checkpoint: Name | None = None,
+    below: Epoch | None = None,
 ) -> Resume:
     """Choose the boundary to resume from, given the inventories of all live hosts.
 
@@ -90,6 +96,8 @@ def resume(
     ----------
     checkpoint
         The newest complete checkpoint.
+    below
+        Leave out the snapshots from this boundary on.
     """
     if checkpoint is not None and not counts(checkpoint, history):
         checkpoint = None
@@ -98,7 +106,8 @@ def resume(
         safe = max(safe, checkpoint.boundary)
     held = _held(before, inventories, history)
     lost = tasks_of(group.tasks for group in held if is_lost(before.hosts_of(group.tasks[0]), inventories.keys()))
-    cuts = _Cuts(before, held, safe, newest_committed(before, inventories.values(), safe))
+    committed = newest_committed(before, inventories.values(), safe)
+    cuts = _Cuts(before, held, safe, committed if below is None else min(committed, below - 1))
     boundary = newer(cuts.newest(safe), checkpoint)
     if boundary is None:
         return _no_cut(held, cuts.candidates, lost, safe, committed_called)
@@ -287,6 +296,7 @@ def decide(
     placement: Placement,
     by: str,
     checkpoint: Name | None = None,
+    move: Move | None = None,
 ) -> Decision | Ending:
     """Propose the generation after `before`.
 
@@ -302,6 +312,8 @@ def decide(
         The sidecar that decides.
     checkpoint
         The newest complete checkpoint that the sidecar knows, or None.
+    move
+        The move that was asked for, or None.
 
     Returns
     -------
@@ -314,10 +326,19 @@ def decide(
     if found.boundary is None:
         return _lost(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
+    weights = before.weights if move is None else move.weights
+    if move is None or newly_dead or not may_move(found.exit_status):
+        layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
+    else:
+        found = _for_move(move, found, before, partial(resume, before, live, history, checkpoint))
+        layout = moved(before.layout, move, host_of, found.holders, backups, placement)
+    assert found.boundary is not None
     return Decision(
         generation=before.generation + 1,
         host_of=host_of,
-        layout=relocate(before.layout, host_of, found.holders, backups, placement),
+        layout=layout,
+        weights=weights,
+        is_move=not newly_dead,
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,
@@ -334,6 +355,18 @@ def decide(
         why=found.why,
         by=by,
     )
+
+
+def _for_move(move: Move, newest: Resume, before: Decision, below: Callable[[Epoch], Resume]) -> Resume:
+    """Return the newest boundary at which all tasks can go to their ranks, or else the newest of all."""
+    found, oldest = newest, oldest_for_move(newest.safe, before.boundary)
+    while found.boundary is not None and found.boundary >= oldest:
+        if is_ready(move, before.host_of, found.holders):
+            return replace(found, why=move.why)
+        if found.boundary == oldest or (older := below(found.boundary)).boundary == found.boundary:  # a checkpoint
+            break
+        found = older
+    return newest
 
 
 def _lost(before: Decision, found: Resume, backups: int) -> Ending:

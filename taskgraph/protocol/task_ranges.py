@@ -26,6 +26,11 @@ def spread(counted: Iterable[tuple[int, _Value]]) -> tuple[_Value, ...]:
     return tuple(chain.from_iterable(repeat(value, count) for count, value in counted))
 
 
+def counted(values: Iterable[_Value]) -> list[tuple[int, _Value]]:
+    """Return the length and the value of each run, as `spread` takes them."""
+    return [(len(indices), value) for indices, value in runs(values)]
+
+
 def to_ranges(tasks: Sequence[TaskId]) -> list[range]:
     """Return ascending tasks as ranges."""
     if not tasks:

@@ -15,6 +15,7 @@ from taskgraph.engine.site import Site, from_all
 from taskgraph.etcd.coordinator import Coordinator
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.placement import workers_among
 from taskgraph.protocol.pulse import JobPosition, Pulse
 from taskgraph.system.launcher import survives
 
@@ -26,13 +27,20 @@ _END_S = 10.0
 """How long a launcher without ULFM may take to end a job after a death, in seconds."""
 
 
-def open_ledger(communicator: Intracomm, site: Site, decision: Decision) -> tuple[Ledger, int]:
+def load_in(decision: Decision, config: Config) -> int:
+    """Return the number of tasks on the busiest rank. Tasks with weights count as equal ones that are spread evenly."""
+    if not decision.weights:
+        return decision.layout.load
+    return -(-config.num_tasks // workers_among(len(decision.live), config.backups, config.placement))
+
+
+def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: Decision) -> tuple[Ledger, int]:
     """Return the ledger that earlier attempts have left, and how many ranks share a slot. All ranks call this."""
     attempt = site.attempt
     is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
     own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
     ledger, crowding = next(filter(None, from_all(communicator, own)), (None, 1)) if attempt else (None, 1)
-    load = decision.layout.load * crowding
+    load = load_in(decision, config) * crowding
     if ledger is None:
         return Ledger(load, load, at=time.time()), crowding
     ledger.relaunch(time.time(), load)
@@ -77,12 +85,15 @@ class Account:
         self._has_copies = self._tells and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
 
     def resumed(self, decision: Decision, since: float) -> None:
-        """Record a recovery. `since` is when the epoch began that the failure has ended."""
+        """Record a recovery or a move. `since` is when the epoch began that it has ended."""
         with self._lock:
+            if decision.is_move:
+                self._adopt(decision)
+                return
             self._recovered_at = time.monotonic()
             self.ledger.failures += 1
             self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
-            self.ledger.interrupt(time.time(), decision.layout.load * self._crowding, since)
+            self.ledger.interrupt(time.time(), load_in(decision, self._config) * self._crowding, since)
             self._adopt(decision)
             if self._tells:  # at once: the job is slower until the supervisor knows
                 self._tell(self._last_seen)

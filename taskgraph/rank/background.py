@@ -194,7 +194,8 @@ class BackgroundThreads:
     @property
     def has_lost(self) -> bool:
         """Whether any rank is known to be dead. MPI_Finalize would wait for it."""
-        return bool(self._failover.tombstones) or self._recovery.has_reported
+        gone = (self._failover.newest or self._decision).gone
+        return bool(gone or self._failover.tombstones) or self._recovery.has_reported
 
     @property
     def has_result(self) -> bool:
@@ -222,7 +223,7 @@ class BackgroundThreads:
         self._is_root = decision.live[0] == self._site.rank
         self._speaks = decision.layout.primary(0) == self._site.rank
         self._gate.is_paused = self._is_pausing and self._is_root
-        if decision.follows_failure:
+        if not decision.is_first:
             reached = self._rank_status.reached(self._site.index)
             self.account.resumed(decision, time.time() if reached is None else reached[1])
         if self._checkpointing is not None:
@@ -233,7 +234,8 @@ class BackgroundThreads:
 
     def recovered(self, recovered: Recovered) -> None:
         """Record what a recovery has cost."""
-        self.account.paused(recovered.restored_s)
+        if not recovered.decision.is_move:
+            self.account.paused(recovered.restored_s)
         self.watching.recovered(recovered)
 
     def save_before_error(self, generation: Generation) -> str | None:

@@ -122,6 +122,8 @@ class BaseJob:
             )
         if program.config.random_streams and program.returns_result:
             raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")
+        if program.config.balance and program.returns_result:
+            raise UsageError("balance=1 is for graphs: the tasks of a loop move only after a failure, so leave it out")
         program = replace(program, config=numbered(program.config))
         launched = detect(os.environ)
         reporter = self._reporter(launched)

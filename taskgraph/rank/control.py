@@ -19,6 +19,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import Evidence
 from taskgraph.rank.error_ending import ending_of_error
@@ -124,7 +125,7 @@ class RankControl:
         """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
         self._decision = decision
         self._adopted(decision)
-        if decision.follows_failure:
+        if not decision.is_first:
             recovered = self._timeline.resumed(decision, self._listener.decided_at, time.time())
             was, now = self._interrupted_at, self._observer.position(decision.boundary)
             repeated = 0 if was is None else was.earlier + was.done - now.earlier - now.done
@@ -211,6 +212,14 @@ class RankControl:
     def last_position(self) -> JobPosition:
         """How far the job has come, once this rank has finished the last epoch."""
         return self._observer.position(self._epochs)
+
+    def ask_move(self, generation: Generation, move: Move) -> None:
+        """Ask for a move that ends a generation."""
+        self._sidecar.ask_move(generation, move)
+
+    def advise(self, text: str) -> None:
+        """Tell the user how the job could be faster."""
+        self._observer.advise(text)
 
     def finishing(self) -> None:
         """Show the final progress and release the terminal, so that the tasks can use it."""

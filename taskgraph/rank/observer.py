@@ -33,10 +33,13 @@ class Observer(Protocol):
         """Show that the job was launched again, for the `number`th time, and where it resumes."""
 
     def recovered(self, recovered: Recovered) -> None:
-        """Show that ranks were lost and that the job goes on."""
+        """Show that ranks were lost and that the job goes on, or that tasks have moved."""
 
-    def event_of(self, recovered: Recovered) -> Event:
-        """Return a recovery as the record has it."""
+    def event_of(self, recovered: Recovered) -> Event | None:
+        """Return a recovery or a move as the record has it. None: it has only prepared a move."""
+
+    def advise(self, text: str) -> None:
+        """Show how the job could be faster."""
 
     def noticed(self, event: Event, record: Record) -> None:
         """Show a long boundary, or what a relaunch has cost."""

@@ -32,7 +32,6 @@ from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.board import EtcdBoard
 from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Host
-from taskgraph.protocol.attempts import failures_before
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
@@ -53,7 +52,7 @@ from taskgraph.rank.probes.install import probe
 from taskgraph.rank.start.etcd import find_etcd
 from taskgraph.rank.start.handover import hand_over
 from taskgraph.rank.start.late import naming_late_ranks
-from taskgraph.rank.start.prepare import begin, lay_out, prepare_host
+from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.snapshots.hooks import JoinedRanks
 from taskgraph.snapshots.replicas import JobDefinition
@@ -222,7 +221,9 @@ def _run(
     coordinator = together(communicator, lambda: _join(config, site, access))
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
     with nullcontext() if heartbeat is None else closing(heartbeat):
-        resume_point = find_resume_point(communicator, config, site, lay_out(config, site), inherited, heartbeat)
+        placed = placed_by_user(communicator, definition)
+        layout = lay_out(config, site, placed.primaries)
+        resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat)
         if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
             own = resume_point.decision.layout.primaries_of(site.rank)
             compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
@@ -230,9 +231,10 @@ def _run(
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
+        decision = replace(decision, weights=placed.weights) if placed.weights else decision
         board = EtcdBoard(coordinator, site.rank)
         definition = replace(definition, handed_over=handed_over, board=board)
-        ledger, crowding = open_ledger(communicator, site, decision)
+        ledger, crowding = open_ledger(communicator, config, site, decision)
         if definition.hooks.joined is not None:
             definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
         decision = begin(communicator, config, site, directory, coordinator, decision, resume_point.newest)
@@ -357,7 +359,7 @@ def _work(
     background.watching.close(ending, None if ending.message else control.last_position)
     trace.reached("end", ending)
     waiter.leave_job()
-    survived = bool(failures_before(worker.generation)) or background.has_lost
+    survived = background.has_lost
     if not ending.lost:
         has_result = not has_program_ended and (not returns_result or background.has_result)
         _record_end(ending, site, directory, survived=survived, has_result=has_result)

@@ -69,7 +69,7 @@ class Watching:
             self._recorder = Recorder(self._sources, self._sampler, decision, begun, self._observer.noticed)
 
     def recovered(self, recovered: Recovered) -> None:
-        """Note a recovery. If the rank with the record was lost, another one goes on with it."""
+        """Note a recovery or a move. If the rank with the record was lost, another one goes on with it."""
         decision = recovered.decision
         self._sampler.generation = decision.generation
         if self._recording not in decision.host_of:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from taskgraph.record.model import Channel, Event, Point, Variable
+from taskgraph.record.model import Channel, Event, Point, TaskTime, Variable
 
 POINTS = 512
 NEWEST_POINTS = 64
@@ -15,6 +15,7 @@ EVENTS = 128
 VARIABLES = 20
 GRAPH_TASKS = 256
 CHANNELS = 2048
+TIMED_TASKS = 256
 TEXT = 200
 """The length of a text from the program, in characters."""
 
@@ -49,6 +50,11 @@ def largest(variables: Iterable[Variable]) -> tuple[Variable, ...]:
         sizes[one.name[:TEXT]] += one.nbytes
         tasks[one.name[:TEXT]] += one.num_tasks
     return tuple(Variable(name, nbytes, tasks[name]) for name, nbytes in sizes.most_common(VARIABLES))
+
+
+def slowest(times: Iterable[TaskTime]) -> tuple[TaskTime, ...]:
+    """Return the times of the slowest tasks, the slowest first."""
+    return tuple(sorted(times, key=lambda one: (-one.seconds, one.task))[:TIMED_TASKS])
 
 
 def first_channels(channels: Iterable[Channel]) -> tuple[Channel, ...]:

@@ -108,6 +108,7 @@ class Journal:
             ranks=tuple(self._ranks.values()),
             variables=status.variables or self.record.variables,
             channels=status.channels or self.record.channels,
+            task_times=status.task_times or self.record.task_times,
             checkpoint_failure=status.checkpoint_failure,
             gaps=status.gaps if status.ranks else self.record.gaps,
         )

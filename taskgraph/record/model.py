@@ -16,7 +16,7 @@ from taskgraph.protocol.pulse import JobPosition
 Kind: TypeAlias = Literal["tg.steps", "tg.run", "graph"]
 State: TypeAlias = Literal["running", "finished", "stopped", "failed"]
 Activity: TypeAlias = Literal["computing", "waiting", "saving", "recovering"]
-EventKind: TypeAlias = Literal["failure", "relaunch", "resume", "boundary", "checkpoint"]
+EventKind: TypeAlias = Literal["failure", "relaunch", "resume", "move", "boundary", "checkpoint"]
 TaskRanges: TypeAlias = tuple[tuple[TaskId, TaskId], ...]
 """Tasks, as the arguments of `range`: ``((0, 4), (8, 9))`` is 0 to 3, and 8."""
 
@@ -121,7 +121,7 @@ class Event:
     ----------
     kind
         A ``"failure"`` was survived, in place or by a new launch. A ``"relaunch"`` is one without a failure, for more
-        processes. A ``"resume"`` is a start from a checkpoint.
+        processes. A ``"resume"`` is a start from a checkpoint. In a ``"move"`` tasks went to other ranks.
     at, step
         When it was over, and the step with which the job went on.
     cost_s
@@ -153,6 +153,15 @@ class Variable:
     name: str
     nbytes: int
     num_tasks: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class TaskTime:
+    """How long the processors of a graph's task have recently taken in an epoch, and on which rank."""
+
+    task: TaskId
+    rank: Rank
+    seconds: float
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -207,6 +216,8 @@ class Record:
         The largest ones, the largest first.
     channels
         Those of the epochs that were sampled, among the first `taskgraph.record.bounds.GRAPH_TASKS` tasks.
+    task_times
+        Of the slowest tasks of a graph, the slowest first.
     gaps
         Why the job is not protected.
     """
@@ -235,6 +246,7 @@ class Record:
     ranks: tuple[RankRecord, ...] = ()
     variables: tuple[Variable, ...] = ()
     channels: tuple[Channel, ...] = ()
+    task_times: tuple[TaskTime, ...] = ()
     gaps: tuple[str, ...] = ()
     carried: Carried = Carried()
 
@@ -251,7 +263,7 @@ class Record:
     @property
     def speed(self) -> float | None:
         """The recent steps per second, since the last interruption. None: not known yet."""
-        since = max((one.at for one in self.events if one.kind in ("failure", "relaunch", "resume")), default=0.0)
+        since = max((one.at for one in self.events if one.kind not in ("boundary", "checkpoint")), default=0.0)
         points = [point for point in self.history if point.at >= since]
         changes = [after for before, after in pairwise(points) if after.steps != before.steps]
         if len(changes) < 2:

@@ -10,6 +10,7 @@ EVENT = {
     "failure": SPENT["lost"],
     "relaunch": "#cc79a7",
     "resume": "#7b61c4",
+    "move": "#56b4e9",
     "boundary": "#52606d",
     "checkpoint": SPENT["saving"],
 }

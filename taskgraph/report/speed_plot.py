@@ -17,7 +17,7 @@ from taskgraph.report.timeline import INTERRUPTIONS, Span, TimelinePlot
 from taskgraph.spelling import size
 
 _UNITS_S = {"day": 86400, "hour": 3600, "minute": 60, "second": 1}
-_MARKERS = {"failure": "X", "relaunch": "^", "resume": ">", "checkpoint": "D"}
+_MARKERS = {"failure": "X", "relaunch": "^", "resume": ">", "move": "s", "checkpoint": "D"}
 
 
 def speed_plot(record: Record) -> Markup | None:

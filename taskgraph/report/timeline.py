@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from taskgraph.record.model import Event, Point, Record
 
-INTERRUPTIONS = ("failure", "relaunch", "resume")
+INTERRUPTIONS = ("failure", "relaunch", "resume", "move")
 _ENOUGH_STEPS = 20
 """A stretch has so many steps if the run allows it. Among fewer, one more would look like a change of speed."""
 _FEWEST_STRETCHES = 20

@@ -18,10 +18,11 @@ from taskgraph._native.repeats import QuickContext, compose
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
-from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
+from taskgraph.protocol.placement import Placed
 from taskgraph.snapshots.hooks import ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.unprotected import Unprotected
@@ -79,6 +80,8 @@ class JobDefinition:
         Makes the `Audit` of a rank. Only a graph has it.
     board
         For the audit; None in a job of one process.
+    place
+        Returns where the user wants the tasks, given the number of ranks that run tasks. None: in equal blocks.
     codec
         Makes the codec of a rank.
     take_results
@@ -96,6 +99,7 @@ class JobDefinition:
     wrap: Callable[[TaskId, Task], Task] = lambda task_id, task: task
     audit: Callable[[JobDefinition], Audit] | None = None
     board: Board | None = None
+    place: Callable[[int], Placed] | None = None
     codec: Callable[[], Codec] = Codec
     take_results: Callable[[Mapping[TaskId, Encoded], bool], None] | None = None
 
@@ -244,6 +248,9 @@ class RestoreSource(Protocol):
     def declare(self, replica: Replica) -> None:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
 
+    def release(self, task: TaskId) -> None:
+        """Give up the memory for the snapshots of a task, of which this rank is no replica any more."""
+
     def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
         """Restore a task from a slot. Return the epoch up to which ``committed`` had been called."""
 
@@ -324,7 +331,7 @@ class Replicas:
         """
         self.stop_audit()
         self.asked, self.may_ask = NO_END, True
-        before, self._all, self.primaries = self._all, {}, []
+        before, self._all, self.primaries = self._kept(restore, snapshots), {}, []
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
             replica = before.get(snapshot.task)
@@ -360,6 +367,18 @@ class Replicas:
         if self._audit is not None:
             self.next_audit = self._audit.begin(self.primaries, restore.boundary)
         return committed_called
+
+    def _kept(self, restore: Restore, snapshots: RestoreSource) -> dict[TaskId, Replica]:
+        """Return the replicas that go on in a generation. A primary does not go on as a backup: that has not run."""
+        running = {snapshot.task for snapshot in restore.snapshots}
+        backups = frozenset(restore.backups)
+        for task in self._all.keys() - running - backups:
+            snapshots.release(task)
+        return {
+            task: replica
+            for task, replica in self._all.items()
+            if task in running or (task in backups and replica.context is None)
+        }
 
     def rehearse(self, boundary: Epoch, snapshots: RestoreSource) -> None:
         """Build each task anew and restore it, as if a failure had moved it to this rank."""
@@ -406,7 +425,7 @@ class Replicas:
             replica.context.discard_composition()
         self._all[replica.id] = replica
         self.primaries.append(replica)
-        if failures_before(generation) and not was_primary:
+        if generations_before(generation) and not was_primary:
             self._call(replica, replica.task.became_primary)
 
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:

@@ -33,6 +33,9 @@ class SnapshotStore(Protocol):
     def declare(self, replica: Replica) -> None:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
 
+    def release(self, task: TaskId) -> None:
+        """Give up the memory for the snapshots of a task."""
+
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
 
@@ -108,6 +111,9 @@ class NoSnapshots:
     def declare(self, replica: Replica) -> None:
         """Check that the task's state can be saved, so that the program also works in a job of several processes."""
         replica.parts()
+
+    def release(self, task: TaskId) -> None:
+        """Do nothing."""
 
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Do nothing."""

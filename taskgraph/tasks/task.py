@@ -44,7 +44,7 @@ class Task(ABC):
         """
 
     def became_primary(self) -> None:
-        """React to a failover. Called when a backup has become the primary and its state is restored."""
+        """React to a failover or a move. Called when this rank has become the primary, and the state is restored."""
 
     def became_backup(self) -> None:
         """React to becoming a backup. Called after `init` on a rank that becomes a backup while the job runs."""

@@ -226,7 +226,10 @@ class Driver:
         """Compare the results of a run: the final states of tasks, the printed lines, the files."""
         assert run.proof is not None
         one = reference.run
-        found = in_states(reference.proof, run.proof) | in_printed(one.printed, run.printed, self.ignore)
+        printed = one.printed
+        if reference.proof.generations:  # after a move, lines repeat in the reference too
+            printed = "\n".join(dict.fromkeys(printed.split("\n")))
+        found = in_states(reference.proof, run.proof) | in_printed(printed, run.printed, self.ignore)
         for name in {**one.written, **run.written}:
             apart = in_file(name, _content(one.written.get(name)), _content(run.written.get(name)), self.ignore)
             repeats = tuple(text for text in apart.remarks if name in self.outputs.exact and " again: " in text)
@@ -321,8 +324,8 @@ def draws(
     for number in range(runs):
         rng = random.Random(seed + number)
         count = rng.randint(*kills)
-        at_end = not reference.has_steps
-        faults = draw(rng, reference.hosts, reference.epochs, count, hosts=hosts, backups=copies, at_end=at_end)
+        options = {"at_end": not reference.has_steps, "moves": bool(reference.generations)}
+        faults = draw(rng, reference.hosts, reference.epochs, count, hosts=hosts, backups=copies, **options)
         yield seed + number, faults
 
 

@@ -14,7 +14,7 @@ from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Rank
 from taskgraph.protocol.decision import initial_decision
-from taskgraph.protocol.placement import assign
+from taskgraph.protocol.placement import assign, workers_among
 from taskgraph.rank.probes.injection import refuse_in_one_process
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.testing.functions import run_function
@@ -78,7 +78,9 @@ def run(
         raise UsageError(f"job={job!r} is neither a Job nor a function")
     program = cast("Job", job).program()
     refuse_in_one_process(program.config.faults)
-    layout = assign(program.config.num_tasks, [HERE] * ranks, program.config.backups, program.config.placement)
+    config, place = program.config, program.place
+    primaries = () if place is None else place(workers_among(ranks, config.backups, config.placement)).primaries
+    layout = assign(config.num_tasks, [HERE] * ranks, config.backups, config.placement, primaries)
     decision = initial_decision(dict.fromkeys(range(ranks), HERE), layout)
     network = Loopback(ranks)
     results: dict[Rank, int] = {}

@@ -127,10 +127,10 @@ class Recorder:
         """Where the record has been written because the user has asked for it, or None."""
         return next((str(one.place) for one in self._outlets if one.is_kept and one.has_all), None)
 
-    def recovered(self, decision: Decision, failure: Event) -> None:
-        """Note that the job goes on after a failure."""
+    def recovered(self, decision: Decision, event: Event | None) -> None:
+        """Note that the job goes on after a failure or a move."""
         self._decision = decision
-        self._events.append(failure)
+        self._events.extend([] if event is None else [event])
         self.hurry()
 
     def hurry(self) -> None:
@@ -224,7 +224,7 @@ class Recorder:
 
     def _earlier(self) -> Record | None:
         """Return the newest record of this run, or else that of the run whose checkpoint it resumes from."""
-        if self._begun is None and not self._decision.follows_failure:
+        if self._begun is None and self._decision.is_first:
             return None
         found = sorted(self._candidates(), key=lambda one: (one.carried.run == self._run_id, one.written_at))
         is_resumed = self._begun is not None and self._begun.kind == "resume"

@@ -13,7 +13,7 @@ import os
 import resource
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -22,7 +22,7 @@ from taskgraph.ids import Generation, Host, Rank
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record import bounds
 from taskgraph.record.activity import Watched
-from taskgraph.record.model import RECENT_S, Activity, Channel, Event, RankRecord, Times, Variable
+from taskgraph.record.model import RECENT_S, Activity, Channel, Event, RankRecord, TaskTime, Times, Variable
 from taskgraph.record.status import Status
 from taskgraph.watch.frames import current_frames, line_of
 from taskgraph.watch.graphs import channels_of, protected_by
@@ -74,6 +74,8 @@ class Sampler:
         self._checkpoint_failure: Event | None = None
         self._variables: tuple[Variable, ...] = ()
         self._channels: tuple[Channel, ...] = ()
+        self._task_times: tuple[TaskTime, ...] = ()
+        self._surveyed: Generation = 0
         self._survey_at = 0.0
         self._seconds = dict.fromkeys(_SECOND, 0.0)
         self._samples = self._told_samples = 0
@@ -175,12 +177,15 @@ class Sampler:
                 self._tell(self._status())
 
     def _survey(self) -> None:
-        """Look at the variables and the channels of the tasks, if that is due."""
-        if time.monotonic() >= self._survey_at:
+        """Look at the variables, the channels and the times of the tasks, if that is due."""
+        if time.monotonic() >= self._survey_at or self._surveyed != self.generation:
+            self._surveyed = self.generation
             cpu_s, replicas, program = time.thread_time(), self._worker.primaries[:MOST_TASKS], self._program
             if program is None:
                 self._variables = bounds.largest(protected_by(replicas))
                 self._channels = bounds.first_channels([*self._channels, *channels_of(replicas)])
+                slowest = Counter(self._worker.task_seconds()).most_common(bounds.TIMED_TASKS)
+                self._task_times = tuple(TaskTime(task, self._rank, seconds) for task, seconds in slowest)
             else:
                 self._variables = bounds.largest(one for replica in replicas for one in program.variables(replica.id))
             self._survey_at = time.monotonic() + WORK_PER_COST * (time.thread_time() - cpu_s)
@@ -210,6 +215,7 @@ class Sampler:
             ranks=(own,),
             variables=self._variables,
             channels=self._channels,
+            task_times=self._task_times,
             checkpoints=tuple(self._checkpoints),
             checkpoint_failure=self._checkpoint_failure,
             boundary=self._longest,

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
-    """A failure from which this rank has recovered.
+    """A failure from which this rank has recovered, or a move. The times of a move count from its decision.
 
     Attributes
     ----------

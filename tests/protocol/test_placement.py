@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.protocol.placement import PIECES, assign, on_node, relocate
+from taskgraph.protocol.placement import assign, on_node, relocate
+from taskgraph.protocol.weights import PIECES
 
 hosts = st.integers(1, 5).flatmap(lambda n: st.lists(st.sampled_from("ABCDE"[:n]), min_size=1, max_size=12))
 placements = st.sampled_from(["buddy", "dedicated"])

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.protocol.attempts import GENERATIONS, are_of_one_run, attempt_id_of, failures_before, first_generation
+from taskgraph.protocol.attempts import GENERATIONS, are_of_one_run, attempt_id_of, first_generation, generations_before
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.history import in_current_history
@@ -191,7 +191,7 @@ def test_a_job_that_is_given_up_is_told_why_and_never_a_success(boundaries):
 def test_no_generation_ever_returns_and_all_fit_the_wire(one, other, failures):
     generation = first_generation(one) + failures
     assert generation < 2**32
-    assert failures_before(generation) == failures
+    assert generations_before(generation) == failures
     assert (first_generation(other) > generation) == (other > one)
 
 

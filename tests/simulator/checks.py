@@ -6,6 +6,7 @@
 3. There is one decision per generation.
 4. ``committed`` is called for every epoch, in order.
 5. A job makes progress, or ends with a valid reason.
+6. A move undoes no committed epoch, and without a death it repeats no call of ``exit``.
 """
 
 from __future__ import annotations
@@ -141,6 +142,10 @@ class Checks:
         if self._left_ok or self._ending is not None:
             self.bad("a generation begins after the job has ended", str(decision.generation))
         self._check_checkpoint(decision)
+        if decision.is_move and decision.boundary < self.decisions[decision.generation - 1].boundary:
+            self.bad("a move goes back behind the start of its generation", str(decision.boundary))
+        if decision.is_move and decision.boundary < self._safe:
+            self.bad("a move undoes committed epochs", f"{self._safe} to {decision.boundary}")
         if decision.boundary < self._safe:
             self._rolled_back(decision)
         for task in decision.rebuild:  # `init` may give another state: at the first boundary nothing is committed
@@ -342,6 +347,8 @@ class Checks:
         self._check_graph_is_known(self._plan.epochs)
         for task in tasks:
             self._exits[task] += 1
+            if self._exits[task] > 1 and not self._world.newest().gone:
+                self.bad("exit is called twice although no rank has died", f"task {task}")
             if rank.member.boundary != self._plan.epochs:
                 self.bad("a job ends at the wrong boundary", str(rank.member.boundary))
             if self._reference and rank.state[task] != self._reference[-1][task]:

@@ -81,6 +81,8 @@ class Faults:
                 self._sleep(host, fault.lasts)
             case Kind.SUSPEND | Kind.SUSPEND_ALL:
                 self._suspend(fault.lasts, keepers=fault.kind is Kind.SUSPEND_ALL)
+            case Kind.MOVE:
+                world.moves.begin()
             case Kind.RAISE:
                 rank.failing = True
                 world.log("user code on rank %d is going to raise", rank.number)

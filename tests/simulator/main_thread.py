@@ -111,6 +111,7 @@ class MainThreads:
         early, rank.stash = rank.stash, []
         rank.inbox.extendleft(reversed(early))
         world.checkpoints.adopted(rank, decision)
+        world.moves.adopted(rank, decision)
         world.log("rank %d adopts generation %d at boundary %d", rank.number, decision.generation, decision.boundary)
         world.happens(Moment.ADOPT, rank)
 

@@ -7,7 +7,7 @@ replaces it wherever it is used.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +19,9 @@ from taskgraph.protocol import (
     history,
     member,
     messages,
+    moves,
     outage,
+    placement,
     replication,
     resume,
     snapshot_plan,
@@ -59,6 +61,10 @@ def _by_tag(message: main_thread.Message, own: int, tag_bits: int) -> int:
 
 def _newest_only(own: list[SnapshotId], safe: int, boundary: int) -> list[SnapshotId]:
     return [slot for slot in own if slot.boundary == boundary]
+
+
+def _first_live(replicas: Sequence[int], host_of: Mapping[int, str], holding: object, load: object) -> int:
+    return next(rank for rank in (*replicas, *host_of) if rank in host_of)
 
 
 def _no_fence(own: int, message: int, sender_listed: bool) -> Fate:
@@ -167,6 +173,15 @@ MUTATIONS = {
         {failover.answers_with_status: lambda over, newest: False},
         16,
     ),
+    "has_snapshot": Mutation(
+        "a task moves only to a host that holds its snapshot",
+        {moves.has_snapshot: lambda host, holding: True, placement.new_primary: _first_live},
+        4,
+    ),
+    "oldest_for_move": Mutation(
+        "a move goes back at most to the safe boundary", {moves.oldest_for_move: lambda safe, resumed: 0}, 244
+    ),
+    "may_move": Mutation("nothing moves where the job ends", {moves.may_move: lambda exit_status: True}, 164),
 }
 
 

@@ -28,6 +28,7 @@ class Kind(Enum):
     SLEEP = "keeper sleeps and goes on later"
     SUSPEND = "all ranks are stopped and go on later"
     SUSPEND_ALL = "all ranks and keepers sleep and go on later"
+    MOVE = "the root asks for a move"
 
 
 class Moment(Enum):
@@ -134,15 +135,30 @@ SUSPENSIONS = (Kind.SUSPEND, Kind.SUSPEND_ALL)
 """Faults that hit all hosts alike. No rank may be lost by them."""
 _PACED = (4, 6, 8, 9, 12)
 """In the schedules whose seeds leave these remainders by 20, the ranks vote on snapshots."""
+_MOVING = (4, 6, 11, 19)
+"""In the schedules whose seeds leave these remainders by 40, tasks move."""
 _MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
 
 
 def schedule(seed: int) -> Schedule:
     """Return the schedule of a seed. These jobs are so small that all sidecars would get the inventories."""
     plan = replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
+    plan = _moving(plan) if seed % 40 in _MOVING else plan
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)
+
+
+def _moving(plan: Schedule) -> Schedule:
+    """Return a schedule with moves. They come alone, among its other faults, or with deaths at their steps."""
+    rng = random.Random(f"moving {plan.seed}")
+    plan = replace(plan, epochs=plan.epochs + 4)
+    times = [rng.random() * plan.epochs * 4 * plan.link for _ in range(rng.randint(1, 2))]
+    moves = [Fault(Kind.MOVE, Moment.TIME, at) for at in times]
+    moves += [Fault(Kind.MOVE, Moment.LAST, 1)] * (rng.random() < 0.2)  # a request that etcd has held up
+    steps = [Moment.PUBLISH, Moment.DECIDE, Moment.DECIDED, Moment.ADOPT, Moment.RESTORED, Moment.REFILLED]
+    within = [_fault(rng, plan, rng.choice(steps), rng.randint(1, 8), targeted=rng.random() < 0.5) for _ in range(2)]
+    return replace(plan, faults=(*moves, *rng.choice([(), plan.faults, within[:1], within])))
 
 
 def _drawn(seed: int) -> Schedule:

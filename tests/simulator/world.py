@@ -21,6 +21,7 @@ from tests.simulator.checks import Checks, Violation
 from tests.simulator.etcd import Etcd
 from tests.simulator.faults import LEASE, Faults
 from tests.simulator.main_thread import MainThreads
+from tests.simulator.moves import Moves
 from tests.simulator.parts import Host, Rank, Sidecar
 from tests.simulator.schedules import Moment, Schedule
 from tests.simulator.sidecars import MS, Sidecars
@@ -58,6 +59,7 @@ class World:
         self.checks = Checks(self)
         self.faults = Faults(self)
         self.checkpoints = Checkpoints(self)
+        self.moves = Moves(self)
         self.sidecars = Sidecars(self)
         self.main = MainThreads(self)
         self.decoded: dict[tuple[str, bytes], Any] = {}

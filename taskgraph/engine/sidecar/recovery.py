@@ -25,6 +25,7 @@ from taskgraph.protocol.etcd_keys import (
 )
 from taskgraph.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
 from taskgraph.protocol.history import History
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import read_inventory
@@ -91,6 +92,7 @@ class Recovery:
         self._writes: deque[Write] = deque()
         self._timers: list[tuple[float, DelayedWork]] = []
         self._reported: deque[tuple[tuple[Rank, ...], Evidence, str, float, RunningCode | None]] = deque()
+        self._moves: deque[tuple[Generation, Move]] = deque()
         self.has_reported = False
         """Whether `report_dead` was called. A process that has ended stays dead, but a silent host may come back."""
         self._retry_at = 0.0
@@ -108,7 +110,11 @@ class Recovery:
 
     def must_write(self, generation: Generation) -> bool:
         """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
-        return bool(self._reported) or self._failover.must_write(generation)
+        return bool(self._reported or self._moves) or self._failover.must_write(generation)
+
+    def ask_move(self, generation: Generation, move: Move) -> None:
+        """Ask for a move that ends a generation. From any thread. The caller wakes the sidecar."""
+        self._moves.append((generation, move))
 
     def report_dead(
         self,
@@ -182,6 +188,9 @@ class Recovery:
             coordinator.watch_inventories()
         while self._reported:
             self._execute(self._failover.report_dead(*self._reported.popleft()))
+        while self._moves:
+            self._execute(self._failover.ask_move(*self._moves[0]))
+            self._moves.popleft()  # only now, for `must_write`
         self._execute(self._failover.ranks_stopped(self._all_stopped()))
         now = self._clock()
         for due in [timer for timer in self._timers if timer[0] <= now]:

@@ -25,8 +25,9 @@ from taskgraph.engine.sidecar.periodic import RETRY_S, PeriodicTask, Schedule
 from taskgraph.engine.sidecar.recovery import Recovery
 from taskgraph.errors import RunReplaced, RunWiped, TaskgraphError
 from taskgraph.etcd.coordinator import Coordinator, KeyEvent, Reachable, Unreachable
-from taskgraph.ids import Host, Rank, SidecarId
+from taskgraph.ids import Generation, Host, Rank, SidecarId
 from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.tombstone import Evidence, RunningCode
 from taskgraph.system.processes import clock_of_machine
 from taskgraph.system.rank_status import OVER, RankStatusTable
@@ -281,6 +282,12 @@ class Sidecar:
         """Report ranks as dead, seen at `died_at` (seconds since 1970; None: now); from any thread."""
         if self._recovery is not None:
             self._recovery.report_dead(ranks, evidence, detail, died_at, working)
+            self._coordinator.wake()
+
+    def ask_move(self, generation: Generation, move: Move) -> None:
+        """Ask for a move that ends a generation; from any thread."""
+        if self._recovery is not None:
+            self._recovery.ask_move(generation, move)
             self._coordinator.wake()
 
     def _has_etcd(self) -> bool:

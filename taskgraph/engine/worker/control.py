@@ -9,6 +9,7 @@ from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
+from taskgraph.protocol.moves import Move
 
 NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
@@ -61,6 +62,12 @@ class Control(Protocol):
     def wants_snapshot(self) -> Callable[[Epoch], bool]:
         """Returns True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
 
+    def ask_move(self, generation: Generation, move: Move) -> None:
+        """Ask for a move, on the root. The generation goes on until the move, or a failure, aborts it."""
+
+    def advise(self, text: str) -> None:
+        """Tell the user how the job could be faster."""
+
     def finishing(self) -> None:
         """Note that the last epoch is finished. The worker calls this before ``exit`` of the tasks."""
 
@@ -99,6 +106,12 @@ class NoControl:
     def wants_snapshot(self, boundary: Epoch) -> bool:
         """Return False."""
         return False
+
+    def ask_move(self, generation: Generation, move: Move) -> None:
+        """Do nothing: there is only one generation."""
+
+    def advise(self, text: str) -> None:
+        """Do nothing: the times of threads say little."""
 
     def finishing(self) -> None:
         """Do nothing."""

@@ -21,6 +21,7 @@ from taskgraph._native.channel import EpochRunner
 from taskgraph._native.committer import LEFT, NOT_DONE
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.engine.worker.balancing import Balancing
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds, Composing
 from taskgraph.engine.worker.control import NAP_S, Control
@@ -123,9 +124,14 @@ class Worker:
         self._committer = snapshots.committer(self._transport, self._queue)
         self._saves_always = config.snapshot_grid == 1
         self._saving_s = 0.0
+        is_timed = definition.is_graph and bool(config.watch or config.balance)
+        self._balancing = Balancing(
+            config, rank, self._member, self._replicas, self._runner, self._transport, control, is_on=is_timed
+        )
         self._pacer: Pacer | None = None
         if config.snapshot_grid is None:
-            self._pacer = Pacer(config, self._member, self._replicas, self._spent_s, control.wants_snapshot)
+            is_wanted = self._wants_snapshot if config.balance else control.wants_snapshot
+            self._pacer = Pacer(config, self._member, self._replicas, self._spent_s, is_wanted)
         self._outbox: dict[Rank, list[list[Any]]] = {}
         """The copies of snapshots that consecutive actions send. Those for one rank leave as one message."""
         self._is_computing = False
@@ -243,6 +249,10 @@ class Worker:
         """The state that the tasks of a graph need on this rank, and do not protect."""
         return self._replicas.why_unprotected
 
+    def task_seconds(self) -> Mapping[TaskId, float]:
+        """Return the recent time of each task of a graph in an epoch."""
+        return self._balancing.task_seconds()
+
     def doing(self, frame: FrameType, *, was_held: bool, in_detail: bool) -> Doing:
         """Return what the main thread does, given its innermost frame. Compiled code has none of its own.
 
@@ -280,6 +290,7 @@ class Worker:
         if self._transport is not None:
             self._transport.adopt(decision.generation)
         self._composing.adopt(decision)
+        self._balancing.adopt(decision)
         self._messenger.adopt(decision, self._composing.routes.to)
         if self._collectives is not None:
             self._collectives.adopt(decision, self._composing.routes.to)
@@ -369,6 +380,9 @@ class Worker:
             epoch += 1
         return self._member.finished(idle, replicas.asked, self._runner.balance, vote)
 
+    def _wants_snapshot(self, boundary: Epoch) -> bool:
+        return self._control.wants_snapshot(boundary) or self._balancing.wants_snapshot(boundary)
+
     def _spent_s(self) -> float:
         """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
         writing_ns = 0 if self._committer is None else self._committer.saving_ns
@@ -427,6 +441,8 @@ class Worker:
             replicas.check_changed_tasks()
         if is_audited:
             replicas.audit(epoch)
+        if epoch >= self._balancing.due:
+            self._balancing.after_epoch(epoch)
         if self._transport is not None:
             if trace.hook is not None:
                 trace.hook("send.pending", None)
@@ -474,15 +490,17 @@ class Worker:
 
     @counts_as("recovering")
     def _restore(self, action: do.Restore) -> RankActions:
-        if self._decision.follows_failure:
+        if not self._decision.is_first:
             trace.reached("recovery.adopted")
+        began = time.monotonic()
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
         for task, calls_done in self._decision.calls_done:
             self._replicas.forget_calls(task, calls_done)
         if self._pacer is not None:
             self._pacer.adopted()
+        self._balancing.restored(time.monotonic() - began)
         self._control.resumed(self._decision)
-        if self._decision.follows_failure:
+        if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)
         return self._member.restored(committed_called)
 
@@ -569,6 +587,9 @@ class Worker:
             return
         if kind is Topic.RESULTS:  # never at once: passing them on may wait
             self._queue.append((self._on_results, (data,)))
+            return
+        if kind is Topic.TIMES:
+            self._balancing.receive(epoch, data)
             return
         if kind is Topic.FENCED:
             self._control.fenced(source)

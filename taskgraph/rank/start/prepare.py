@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from taskgraph.checkpoints.place import locate
@@ -16,16 +16,17 @@ from taskgraph.engine.keeper.guard import start_keeper, wait_while_keeper_starts
 from taskgraph.engine.site import ROOT, Site, from_all, together
 from taskgraph.errors import CoordinatorError
 from taskgraph.etcd import bridge as etcd_bridge
-from taskgraph.ids import Host
+from taskgraph.ids import Host, Rank
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.etcd_keys import host_of
-from taskgraph.protocol.placement import Layout, assign
+from taskgraph.protocol.placement import Layout, Placed, assign, workers_among
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.rank.start.etcd import own_etcd
 from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled
 from taskgraph.snapshots.commit_record import CommitRecords
+from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import launchers, returns_0_without_ranks
@@ -43,9 +44,20 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def lay_out(config: Config, site: Site) -> Layout:
+def placed_by_user(communicator: Intracomm, definition: JobDefinition) -> Placed:
+    """Return where the user wants the tasks. The root decides: the weights may differ between ranks."""
+    config, place = definition.config, definition.place if communicator.rank == ROOT else None
+    if not definition.is_graph:
+        return Placed()
+    workers = workers_among(communicator.size, config.backups, config.placement)
+    own = together(communicator, lambda: Placed() if place is None else place(workers))
+    placed: Placed = communicator.bcast(own, root=ROOT)
+    return placed
+
+
+def lay_out(config: Config, site: Site, primaries: Sequence[Rank] = ()) -> Layout:
     """Assign tasks to ranks. Warn, on the root, if there are fewer backups than configured."""
-    layout = assign(config.num_tasks, site.hosts, config.backups, config.placement)
+    layout = assign(config.num_tasks, site.hosts, config.backups, config.placement, primaries)
     if site.rank == ROOT:
         warn_of_few_copies(config, layout)
     return layout

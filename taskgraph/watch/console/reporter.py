@@ -11,13 +11,14 @@ from typing import Literal
 from taskgraph.config import Config
 from taskgraph.ids import Epoch, Rank
 from taskgraph.notices import PREFIX, discard_standard_error, notice
-from taskgraph.protocol.attempts import failures_before
+from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
+from taskgraph.protocol.weights import heaviest_load
 from taskgraph.record.model import Event, Record
 from taskgraph.record.words import MOST, counted, duration, printable, several
 from taskgraph.system.launcher import Launched, launchers, terminal
@@ -66,7 +67,7 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
     """Return a recovery as the record has it, with what the message leaves out."""
     after = recovered.decision
     details = {
-        "generation": str(failures_before(after.generation)),
+        "generation": str(generations_before(after.generation)),
         "boundary": str(after.boundary),
         "reported by": ", ".join(one.reporter for one in recovered.tombstones[:MOST]),
         "known after": duration(recovered.known_s),
@@ -82,6 +83,14 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
         text=recovery(recovered, position).removeprefix(PREFIX)[:1000],
         details=tuple(details.items()),
     )
+
+
+def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
+    """Return a move as the record has it; its text is the message. None if the decision has only prepared one."""
+    if not moved(recovered.before, recovered.decision):
+        return None
+    text = f"tasks move at {position}: {'; '.join(_takeovers(recovered))}; {recovered.decision.why}"
+    return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text[:1000])
 
 
 def resumption(checkpoint: Name, where: str, unit: str = "epoch") -> str:
@@ -100,12 +109,13 @@ def relaunch(number: int, decision: Decision, unit: str = "epoch") -> str:
 
 def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
     """Return how much slower a job is after a recovery, and what avoids that. Empty if it is as fast as before."""
-    before, after = recovered.before.layout.load, recovered.decision.layout.load
-    if after <= before:
+    weights, layouts = recovered.decision.weights, (recovered.before.layout, recovered.decision.layout)
+    before, after = (heaviest_load(layout.primaries, weights) if weights else layout.load for layout in layouts)
+    if after <= before * (1.05 if weights else 1):
         return ""
+    more = "has more work" if weights else f"runs {after} tasks in place of {before}"
     slower = notice(
-        f"a process now runs {after} tasks in place of {before}, and the others wait for it: steps take up "
-        f"to {after / before:.2g} times as long"
+        f"a process now {more}, and the others wait for it: steps take up to {after / before:.2g} times as long"
     )
     if is_supervised:
         return slower
@@ -187,15 +197,25 @@ class Reporter:
         self._print(relaunch(number, decision, self._unit))
 
     def recovered(self, recovered: Recovered) -> None:
-        """Print what was lost and where the job resumes."""
+        """Print what was lost and where the job resumes, or which tasks have moved."""
+        if recovered.decision.is_move:
+            if (event := self.event_of(recovered)) is not None:
+                self._print("\r\x1b[K" * (self._mode == "bar") + notice(event.text))
+            return
         warning = "" if outlives_ranks() else "; with these launcher flags the launcher may end the job now"
         self._print(recovery(recovered, self.position(recovered.decision.boundary)) + warning)
         if slower := slowdown(recovered, is_supervised=self._config.supervised is not None):
             self._print(slower)
 
-    def event_of(self, recovered: Recovered) -> Event:
-        """Return a recovery as the record has it."""
-        return failure_event(recovered, self.position(recovered.decision.boundary), time.time())
+    def event_of(self, recovered: Recovered) -> Event | None:
+        """Return a recovery or a move as the record has it. None: it has only prepared a move."""
+        describe = move_event if recovered.decision.is_move else failure_event
+        return describe(recovered, self.position(recovered.decision.boundary), time.time())
+
+    def advise(self, text: str) -> None:
+        """Print how the job could be faster, unless it shows no progress."""
+        if self._mode != "off":
+            self._print("\r\x1b[K" * (self._mode == "bar") + notice(text))
 
     def noticed(self, event: Event, record: Record) -> None:
         """Print that a boundary was long, or what a relaunch has cost."""
