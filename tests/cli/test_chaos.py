@@ -104,6 +104,14 @@ def test_each_run_has_its_own_seed_so_that_it_can_be_repeated_alone(reference):
     assert list(draws(reference, 9, 1, (1, 3), hosts=True)) == [many[2]]
 
 
+def test_the_first_fault_may_hit_within_a_move_if_the_job_makes_one(reference):
+    def first_phases(proof):
+        return {faults[0].phase.partition(".")[0] for _, faults in draws(proof, 0, 100, (1, 3), hosts=True)}
+
+    moving, still = (replace(reference, generations=generations) for generations in ({1: 20.0}, {}))
+    assert first_phases(moving) - first_phases(still) == {"recovery"}
+
+
 def test_a_loop_program_is_not_killed_when_all_its_tasks_have_ended(reference):
     def phases(proof):
         return {fault.phase for _, faults in draws(proof, 0, 300, (1, 3), hosts=True) for fault in faults}

@@ -13,6 +13,7 @@ from taskgraph.cli.jobs import Found
 from taskgraph.cli.main import main
 from taskgraph.cli.view import overview
 from taskgraph.record.format import encode
+from taskgraph.record.model import TaskTime
 from taskgraph.watch.record_place import RecordPlace
 from tests.records import simulated_record
 
@@ -117,3 +118,24 @@ def test_a_request_reaches_only_its_run_and_only_once(tmp_path):
     place = RecordPlace(tmp_path)
     number = place.ask("run1", b"save")
     assert [list(place.take_requests(run)) for run in ("run2", "run1", "run1")] == [[], [(number, b"save")], []]
+
+
+def with_task_times():
+    times = tuple(TaskTime(task, task // 20, (80 - task) / 1000) for task in range(80))
+    return replace(simulated_record(4, tasks_per_rank=20, seconds=60, kind="graph"), task_times=times)
+
+
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (132, 50)])
+def test_the_slowest_tasks_fill_the_lines_that_are_left(width, height):
+    lines = Console(width=width).render_lines(overview(Found(RecordPlace("."), with_task_times()), height, width=width))
+    words = ["".join(segment.text for segment in line).split() for line in lines]
+    assert height - 3 <= len(lines) <= height
+    assert ["0", "0", "80", "ms"] in [some[:4] for some in words]
+    assert " ".join(words[-1]) == "the slowest of 80 tasks"
+
+
+def test_all_task_times_are_shown_on_request(tmp_path):
+    stored(tmp_path, with_task_times())
+    assert command("top", "--all", tmp_path).stdout.splitlines()[-1].split()[:4] == ["79", "3", "1", "ms"]
+    times = json.loads(command("top", "--json", tmp_path).stdout)["task_times"]
+    assert times[1] == {"task": 1, "rank": 0, "seconds": 0.079}

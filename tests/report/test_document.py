@@ -11,7 +11,7 @@ import matplotlib
 import pytest
 
 from taskgraph.protocol.pulse import JobPosition
-from taskgraph.record.model import Channel, Event, Record, Times
+from taskgraph.record.model import Channel, Event, Record, TaskTime, Times
 from taskgraph.report.document import render
 from tests.records import simulated_record
 from tests.reports import NAMES, record_with_names
@@ -134,3 +134,12 @@ def test_the_settings_of_matplotlib_do_not_change_the_page():
     with matplotlib.rc_context({"text.usetex": True, "axes.facecolor": "black"}):
         changed = render(record)
     assert changed == render(record)
+
+
+def test_it_has_the_time_of_each_task_and_the_moves():
+    record = simulated_record(2, tasks_per_rank=2, seconds=60, kind="graph")
+    move = Event(kind="move", at=record.began_at + 30, step=7, cost_s=0.02, text="rank 1 takes over task 0")
+    times = TaskTime(3, 1, 0.25), TaskTime(0, 1, 0.012)
+    page = Page(replace(record, task_times=times, events=(*record.events, move)))
+    assert "3 1 250 ms 0 1 12 ms" in page["task-times"] and "the slowest 2 of 4 tasks" in page["task-times"]
+    assert "move 20 ms rank 1 takes over task 0" in page["events"]

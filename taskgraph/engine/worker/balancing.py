@@ -151,7 +151,8 @@ class Balancing:
             self._judge, self._after, self.due = None, epoch + 1, epoch + 1
         elif not self._has_advised and imbalance.saved_s * imbalance.epochs_left >= _WORTH_A_WORD_S:
             self._has_advised = True
-            remedy = "give the Job balance=True, or weights="
+            is_in_blocks = self._decision.is_first and not self._decision.weights
+            remedy = "give the Job balance=True" + ", or weights=" * is_in_blocks
             if self._config.balance:
                 remedy = "no task moves while the job is NOT PROTECTED"
             self._control.advise(
