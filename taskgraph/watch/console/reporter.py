@@ -87,9 +87,12 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
 
 def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
     """Return a move as the record has it; its text is the message. None if the decision has only prepared one."""
-    if not moved(recovered.before, recovered.decision):
+    if not (ranks := moved(recovered.before, recovered.decision)):
         return None
-    text = f"tasks move at {position}: {'; '.join(_takeovers(recovered))}; {recovered.decision.why}"
+    which = "; ".join(_takeovers(recovered))
+    if len(ranks) > MOST:
+        which = f"{counted(len(ranks), 'task')} go to {several('rank', sorted(set(ranks.values())))}"
+    text = f"tasks move at {position}: {which}; {recovered.decision.why}"
     return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text[:1000])
 
 
