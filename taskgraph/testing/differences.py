@@ -10,12 +10,16 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.resume.divergence import Agreement, Habits, compare
+from taskgraph.state.excerpts import excerpts_of
 from taskgraph.tasks.canonical import Leaf, ValueKind, encoded
 from taskgraph.tasks.objects import Incomparable, leaves_of
 from taskgraph.testing.printed import of_program
 
 _SHOWN = 3
 """How many lines of a difference are shown."""
+_ROUNDING = 1e-5
+"""A whole run may gather rounding errors up to this part of a value."""
 
 
 class Differences(NamedTuple):
@@ -66,7 +70,16 @@ def _in_leaf(path: str, expected: Leaf, found: Leaf) -> str:
     index = np.unravel_index(apart[0], expected.shape)
     place = f"[{', '.join(map(str, index))}]" if index else ""
     more = f" ({len(apart)} of {expected.size} elements differ)" if expected.size > 1 else ""
+    more += _rounding(expected, found)
     return f"{path}{place} is {expected[index]} without failures, {found[index]} with them{more}"
+
+
+def _rounding(expected: NDArray[np.generic], found: NDArray[np.generic]) -> str:
+    """Say so if two arrays differ as sums in another order do."""
+    habits = Habits(reads_clocks=False, makes_empty_arrays=False)
+    outcome = compare({}, excerpts_of({"": expected}), excerpts_of({"": found}), habits)
+    is_tiny = outcome.agreement is Agreement.ROUNDED and 0 < outcome.rounding < _ROUNDING
+    return f"; its samples differ by {outcome.rounding:.0e} of their size, as by rounding" if is_tiny else ""
 
 
 def _rows(array: NDArray[np.generic]) -> NDArray[np.uint8]:
