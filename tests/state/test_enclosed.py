@@ -184,3 +184,17 @@ def test_they_go_on_after_a_stop_too(tmp_path):
     run(write(tmp_path / "plain", OPENED_BY_A_STEP), ranks=None, env={"PLAIN": ""})
     stopped_and_resumed(write(tmp_path / "stopped", OPENED_BY_A_STEP), strict=1)
     assert files_in(tmp_path / "stopped") == files_in(tmp_path / "plain")
+
+
+@pytest.mark.soak
+def test_a_file_that_an_outer_step_holds_open_goes_on_in_the_inner_loop(tmp_path):
+    source = """
+        for epoch in tg.steps(3):
+            with open(f"{comm.rank}-{epoch}.log", "w") as log:
+                print("epoch", epoch, file=log)
+                for batch in tg.steps(4):
+                    print(batch, file=log)
+                    (epoch, batch) == (1, 2) and die_once()
+        say("done")
+    """
+    survives(tmp_path, source, "step 1, step 2", strict=1)
