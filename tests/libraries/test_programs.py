@@ -14,7 +14,7 @@ import pytest
 
 from taskgraph.testing import mpirun
 from tests.libraries.contents import contents_of
-from tests.scripts import run
+from tests.scripts import run, stopped_and_resumed, write
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
 PROGRAMS = Path(__file__).parent / "programs"
@@ -185,3 +185,20 @@ def test_an_example_prints_the_same_after_a_kill(tmp_path, name, package, steps)
     )
     assert_kept_work(done)
     assert re.findall("(?m)^(?:energy|mean loss) .*", done.stdout) == [plain.stdout.splitlines()[-1]]
+
+
+def test_a_lock_of_filelock_that_a_step_has_used_does_not_keep_a_trainer_from_being_saved(tmp_path):
+    need("filelock")
+    source = """
+        import filelock
+        class Metric:
+            locks, total = None, 0
+        metric = Metric()
+        for step in tg.steps(6):
+            metric.locks = [filelock.FileLock("metric.lock")]
+            with metric.locks[0]:
+                metric.total += step
+            stop_at(3, step)
+        say(metric.total)
+    """
+    assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "15\n"

@@ -17,18 +17,49 @@ from taskgraph.state.register import register
 _SAME_BATCHES = "Let the batches follow from seeded generators, and from nothing that the steps change"
 
 
+_GENERATORS = torch.Generator, np.random.Generator, np.random.RandomState, random.Random
+
+
+def _state_of(value: Any) -> Any:
+    """Return the state of a generator of random numbers, or a number itself."""
+    if isinstance(value, np.random.Generator):
+        return value.bit_generator.state
+    if isinstance(value, random.Random):
+        return None if isinstance(value, random.SystemRandom) else value.getstate()
+    return value if isinstance(value, Number) else value.get_state()
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)
+
+
 class _Numbers:
-    """The numbers among the attributes of some objects, such as the strength of an augmentation. Their data stays."""
+    """The numbers among the attributes of some objects, such as the strength of an augmentation, and their generators.
+
+    Their data stays.
+    """
 
     def __init__(self, owners: Iterable[object]) -> None:
         self._attributes = [vars(one) for one in owners if hasattr(one, "__dict__")]
 
     def save(self) -> list[dict[str, object]]:
-        return [{name: one for name, one in own.items() if isinstance(one, Number)} for own in self._attributes]
+        return [
+            {name: _state_of(one) for name, one in own.items() if isinstance(one, (Number, *_GENERATORS))}
+            for own in self._attributes
+        ]
 
     def restore(self, saved: list[dict[str, object]]) -> None:
-        for own, numbers in zip(self._attributes, saved, strict=False):
-            own.update(numbers)
+        for own, states in zip(self._attributes, saved, strict=False):
+            for name, state in states.items():
+                if isinstance(state, Number):
+                    own[name] = state
+                elif state is not None and isinstance(own.get(name), _GENERATORS):
+                    _set_state(own[name], state)
 
 
 def _data_sets(loader: object) -> Iterator[object]:
@@ -48,7 +79,7 @@ def _owners_of_data(loaders: Sequence[Any], makers: Sequence[object]) -> list[ob
 
 def watched_data(loaders: Sequence[Any], *makers: object) -> Unsaved:
     """Return what the batches come from, and what an `Epoch` with the same arguments does not save."""
-    return Unsaved(_owners_of_data(loaders, makers), but=(Number,))
+    return Unsaved(_owners_of_data(loaders, makers), but=(Number, *_GENERATORS))
 
 
 class _Noted:
@@ -88,7 +119,7 @@ class Epoch:
     # A checkpoint of an earlier release lacks these.
     last_batch = 0
     _before_last: tuple[Any, ...] | None = None
-    _last_numbers: tuple[list[dict[str, object]], ...] = ()
+    _numbers_at: dict[int, list[dict[str, object]]] = {}  # noqa: RUF012  # by fetch; -1: at the start
 
     def __init__(self, loaders: Sequence[Any], *makers: object) -> None:
         if any(getattr(getattr(one, "base_dataloader", one), "persistent_workers", False) for one in loaders):
@@ -104,11 +135,13 @@ class Epoch:
         """Note that the loader is about to get its iterator."""
         self.number, self.fetches, self.last_batch = number, 0, 0
         self._at_start = self._at_first = self._at_last = self._random()
+        self._numbers_at = {-1: self._numbers.save()}
 
     def fetch(self) -> None:
         """Note that it is about to be asked."""
         self._before_last, self._at_last = self._at_last, self._random()
-        self._last_numbers = self._numbers.save(), *self._last_numbers[:1]
+        kept = {at: one for at, one in self._numbers_at.items() if at in (-1, 0, self.fetches - 1)}
+        self._numbers_at = kept | {self.fetches: self._numbers.save()}
         if not self.fetches:  # a sampler draws its seed now
             self._at_first = self._at_last
         self.fetches += 1
@@ -124,13 +157,13 @@ class Epoch:
         """
         now, numbers, last_batch = self._random(), self._numbers.save(), self.last_batch
         states = {self.fetches - 2: self._before_last, self.fetches - 1: self._at_last} | {0: self._at_first}
-        earlier_numbers = {self.fetches - 1 - back: one for back, one in enumerate(self._last_numbers)}
         self._set(self._at_start)
+        self._numbers.restore(self._numbers_at.get(-1, []))
         start()
         for at in range(self.fetches):
             if (state := states.get(at)) is not None:
                 self._set(state)
-            self._numbers.restore(earlier_numbers.get(at, []))
+            self._numbers.restore(self._numbers_at.get(at, []))
             fetch()
         self._set(now)
         self._numbers.restore(numbers)

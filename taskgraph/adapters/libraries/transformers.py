@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from taskgraph.adapters import declare, require, wrap, wrapped
+from taskgraph.adapters import declare, instances_of, require, wrap, wrapped
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 
@@ -52,6 +52,8 @@ class _Training:
         for one in (loader, *(getattr(trainer, name, None) for name in _MADE_AGAIN)):
             if one is not None:
                 scratch(one)
+        for one in instances_of(type(trainer.accelerator.gradient_state)):  # the loader enters itself there again
+            scratch(one)
         self._epoch = Epoch([loader])
         marker = self._steps(
             None,

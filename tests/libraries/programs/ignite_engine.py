@@ -1,5 +1,6 @@
 """A regression whose optimizer only a closure holds, with shuffling, a schedule, metrics and early stopping."""
 
+import numpy as np
 import torch
 from ignite.engine import Events, create_supervised_evaluator, create_supervised_trainer
 from ignite.handlers import EarlyStopping, LinearCyclicalScheduler, ModelCheckpoint
@@ -7,6 +8,16 @@ from ignite.metrics import Loss, RunningAverage
 from torch.utils.data import DataLoader, TensorDataset
 
 import taskgraph as tg  # added
+
+
+class Noisy(TensorDataset):
+    def __init__(self, *tensors):
+        super().__init__(*tensors)
+        self.rng = np.random.default_rng(0)
+
+    def __getitem__(self, at):
+        x, y = super().__getitem__(at)
+        return x + self.rng.normal(0, 0.01), y
 
 
 def make_trainer(model):
@@ -33,5 +44,5 @@ def evaluate(engine):
 
 
 tg.protect(trainer)  # added
-trainer.run(DataLoader(TensorDataset(x[:28], y[:28]), 4, shuffle=True), max_epochs=20)
+trainer.run(DataLoader(Noisy(x[:28], y[:28]), 4, shuffle=True), max_epochs=20)
 print("RESULT", trainer.state.iteration, losses, [one.sum().item() for one in model.parameters()])
