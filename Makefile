@@ -135,7 +135,7 @@ science-test: build $(VENV)/.extra-test
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
 
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py' \
+	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py tests/adapters/test_arrays_on_other_ranks.py' \
 	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
 
 # Dedalus and mpi4py-fft need different builds of FFTW.

@@ -1,6 +1,6 @@
 """What a large state costs: pauses, time, memory, checkpoints and recovery. Side by side in one run.
 
-python benchmarks/large.py [run] [recovery] [checkpoint] [objects] [numpy|torch] [100|1000] [short]
+python benchmarks/large.py [run] [recovery] [checkpoint] [ranks] [objects] [numpy|torch] [100|1000] [short]
 
 The program is `large_program.py`, with two tasks. `short` runs it for 15 s and not for 60 s. It needs 16 GB of memory.
 """
@@ -147,10 +147,10 @@ def recovery(figures, kind, size):
     """A spare rank takes over the task with tg.run, so that each rank restores one."""
     steps = steps_for(kind, size, 12)
     step = steps * 3 // 4
-    for way, ranks in zip(WAYS, (2, 3), strict=True):
+    for way, count in zip(WAYS, (2, 3), strict=True):
         name = f"{way} {kind} {size}:"
-        found = launch(way, kind, size, steps, ranks=ranks, flags=["--no-replace"], faults=f"kill rank=1 step={step}")
-        show(figures, f"{name} memory with a kill", states_more(peak(found), way, kind, size, ranks), 2.1)
+        found = launch(way, kind, size, steps, ranks=count, flags=["--no-replace"], faults=f"kill rank=1 step={step}")
+        show(figures, f"{name} memory with a kill", states_more(peak(found), way, kind, size, count), 2.1)
         if way == "run":
             took_s, before_s = back_at(found) - found[f"ended{step - 1}"][0], max(found["before"][2:])
             detail = f"{took_s:.3f} s, of which {before_s:.3f} s before the loop"
@@ -180,6 +180,25 @@ def checkpoint(figures, kind, size):
     show(figures, f"checkpoint of four tasks, {size}: time", took_s / max(theirs["dcp"]), 1, f"{took_s:.2f} s")
 
 
+def ranks(figures, kind, size):
+    """Two ranks resume from the checkpoint of two, of one and of four. The time runs from tg.steps to the next step."""
+    if kind != "numpy":
+        return
+    took_s, most = {}, {}
+    for old in 2, 1, 4:
+        with tempfile.TemporaryDirectory() as folder:
+            options = {"folder": folder, "checkpoint": "c", "resume": "changed"}
+            launch("steps", "slabs", size, 40, "stop", ranks=old, checkpoint_every="31", **options)
+            resumed = launch("steps", "slabs", size, 40, **options)
+        first_at = sorted(at for name, times in resumed.items() if name.startswith("began") for at in times)[1]
+        took_s[old], most[old] = max(resumed["pause"][:2]), peak(resumed, first_at)
+    for old in 1, 4:
+        detail = f"{took_s[old]:.2f} s against {took_s[2]:.2f} s"
+        show(figures, f"from {old} ranks to 2, {size}: time", took_s[old] / took_s[2], "", detail)
+        detail = f"{most[old] / MIB:.0f} MiB against {most[2] / MIB:.0f} MiB"
+        show(figures, f"from {old} ranks to 2, {size}: memory", most[old] / most[2], "", detail)
+
+
 def objects(figures):
     for count in (1000, 10_000):
         steps = steps_for("objects", count, 5)
@@ -202,7 +221,7 @@ def chosen(*choices):
 
 def main():
     figures = {}
-    for part in chosen(checkpoint, recovery, objects, run):
+    for part in chosen(checkpoint, ranks, recovery, objects, run):
         if part is objects:
             objects(figures)
             continue

@@ -1,8 +1,9 @@
 """The program that `large.py` measures: a state of which each step changes all. It prints lines "name number".
 
-[EVENT=stop|same|dcp|copy] python benchmarks/large_program.py plain|steps|run numpy|torch|objects SIZE STEPS
+[EVENT=stop|same|dcp|copy] python benchmarks/large_program.py plain|steps|run numpy|torch|objects|slabs SIZE STEPS
 
-SIZE is in MiB, or the number of objects. With `same` and `dcp` all ranks have the same state.
+SIZE is in MiB, or the number of objects. The slabs of all ranks have twice as much together.
+With `same` and `dcp` all ranks have the same state.
 """
 
 import os
@@ -27,6 +28,11 @@ class Arrays:
     def step(self):
         for field in self.fields:
             field += 1.0
+
+
+class Slabs(Arrays):
+    def __init__(self, seed):
+        self.fields = [np.full((SIZE << 18) // 80 * 8 // MPI.COMM_WORLD.size, at / 16) for at in range(10)]
 
 
 class Objects:
@@ -61,11 +67,13 @@ def say(name, number):
 
 def main(comm, steps):
     began = time.perf_counter()
-    state = {"numpy": Arrays, "torch": Model, "objects": Objects}[KIND](0 if EVENT in ("same", "dcp") else comm.rank)
+    kinds = {"numpy": Arrays, "torch": Model, "objects": Objects, "slabs": Slabs}
+    state = kinds[KIND](0 if EVENT in ("same", "dcp") else comm.rank)
     say("before", time.perf_counter() - began)
     comm.Barrier()
     began = ended = time.perf_counter()
-    for step in (steps or comm.steps)(STEPS):
+    rules = {"other_ranks": {f"state.fields[{at}]": tg.split() for at in range(10)}} if KIND == "slabs" else {}
+    for step in (steps or comm.steps)(STEPS, **rules):
         now = time.perf_counter()
         say("first" if step == 0 else "pause", now - ended)
         say(f"began{step}", time.time())

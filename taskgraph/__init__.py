@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from taskgraph.rank.base_job import TaskBuilder
     from taskgraph.run_loop.api import run
     from taskgraph.run_loop.comm.communicator import Comm
+    from taskgraph.state.layouts import split
     from taskgraph.state.register import Marker, register, register_global, scratch
     from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
     from taskgraph.tasks.channel import InboundChannel, OutboundChannel
@@ -57,6 +58,7 @@ __all__ = [
     "resuming",
     "run",
     "scratch",
+    "split",
     "steps",
     "testing",
     "topology",
@@ -70,6 +72,7 @@ _LOADED_AT_ONCE = {
     "taskgraph.adapters.libraries": (),  # it offers them
     "taskgraph.state.seeds": (),  # it notes the seeds that the script gives from now on
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
+    "taskgraph.state.layouts": ("split",),
     "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
     "taskgraph.graph.topology": ("topology",),
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),

@@ -41,7 +41,7 @@ _CHOICES = {
     "resume": Resuming,
     "array": ArrayUse,
 }
-_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter", "balance")
+_SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter", "balance", "other_ranks")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -148,6 +148,9 @@ class Config:
     ``"changed"``: like ``"auto"``, although the inputs differ; ``"keep"``: like ``"auto"``, and after an edit data that
     `taskgraph.steps` finds drawn anew keeps its saved value; ``"never"``: start from the beginning; ``"idempotent"``:
     like ``"auto"``, but a program that has finished does not run again, and is refused if it or its inputs differ."""
+    other_ranks: int = 0
+    """1: a job with `taskgraph.steps` may resume from a checkpoint of another number of ranks. In the program this may
+    also be a dictionary with rules for its values."""
     array: ArrayUse = "sweep"
     """What the tasks of a job array are. ``"sweep"``: each is a job of its own; ``"chain"``: they run one at a time,
     and each continues the same job."""

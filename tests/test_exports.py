@@ -35,6 +35,7 @@ PUBLIC = {
     "resuming",
     "run",
     "scratch",
+    "split",
     "steps",
     "testing",
     "topology",

@@ -210,6 +210,11 @@ solver = tg.protect(Solver())
 solver.solve(3)
 assert solver.done == 3
 """,
+    'api.md: for step in tg.steps(1000, other_ranks={"u": tg.split(0, ghosts=1)}):': """
+u, exchange = np.zeros(3), np.sin
+BLOCK
+assert step == 999
+""",
     "api.md: timers = tg.scratch({})": "BLOCK\nassert timers == {}",
 }
 

@@ -27,6 +27,7 @@ from taskgraph.state.for_adapters import (
     wrapped,
 )
 from taskgraph.state.kind import Checked, Kind, Parts, Reduced
+from taskgraph.state.layouts import declare_layout
 from taskgraph.state.origin import imported, is_of_program, own_work
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
@@ -48,6 +49,7 @@ __all__ = [
     "attributes_of",
     "checksum",
     "declare",
+    "declare_layout",
     "declare_package",
     "declare_parts",
     "imported",

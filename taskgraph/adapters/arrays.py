@@ -5,6 +5,7 @@ from taskgraph.state.adapter import Cause, SharedMemory
 from taskgraph.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
 from taskgraph.state.for_adapters import register_arrays
 from taskgraph.state.kind import DevicePlace, Hooks, Memory, Shard
+from taskgraph.state.layouts import declare_shard
 from taskgraph.state.packed import LARGE, ArrayContent
 from taskgraph.state.views import address_of, base_of
 
@@ -24,6 +25,7 @@ __all__ = [
     "SharedMemory",
     "address_of",
     "base_of",
+    "declare_shard",
     "ranges_of",
     "register_arrays",
 ]

@@ -140,7 +140,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
             _compare_command_lines(complete[0], config)
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
             log.warning("job %r finds its checkpoints in %s, and writes new ones to %s", store.job, former, store.url)
-        return Candidates(tuple(complete), damaged, extended)
+        return Candidates(tuple(one for one in complete if _has_usable_tasks(one, config)), damaged, extended)
     there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
     if extended and config.resume != "require":
         log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)
@@ -188,9 +188,13 @@ def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
     return summary is not None and summary.can_go_on
 
 
+def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
+    return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and config.uses_steps)
+
+
 def _difference(manifest: Manifest, config: Config) -> str | None:
     """Return why a job with this configuration cannot resume from a checkpoint, or None if it can."""
-    if manifest.num_tasks != config.num_tasks:
+    if not _has_usable_tasks(manifest, config):
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"

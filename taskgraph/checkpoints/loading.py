@@ -149,6 +149,26 @@ def tasks_of_checkpoint(config: Config, *, also_finished: bool = True) -> int | 
     return complete[0].num_tasks if complete else None
 
 
+def ranks_of_checkpoint(config: Config) -> int | None:
+    """Return the number of ranks of the checkpoint that a job with `taskgraph.steps` resumes from, or None.
+
+    Raises
+    ------
+    UsageError
+        The job has another number, and may not resume with that.
+    CheckpointError
+        The store cannot be read.
+    """
+    ranks = tasks_of_checkpoint(config, also_finished=config.resume in ("require", "idempotent"))
+    if ranks not in (None, config.num_tasks) and not config.other_ranks:
+        raise UsageError(
+            f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now. "
+            f"Start it with -n {ranks}; or let it go on with {config.num_tasks} by TASKGRAPH_OTHER_RANKS=1, which "
+            "changes the bits of the result; or start afresh with resume='never'"
+        )
+    return ranks
+
+
 def _room(part: Part, length: int) -> NDArray[Any] | bytearray:
     """Allocate memory for a part."""
     if part.shape is None:

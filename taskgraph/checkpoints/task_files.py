@@ -9,7 +9,7 @@ from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.protocol.checkpoints import Manifest, Name
+from taskgraph.protocol.checkpoints import Manifest, Name, template_of
 from taskgraph.snapshots.notes import committed_called_of
 from taskgraph.snapshots.replicas import Replica
 from taskgraph.snapshots.slots import Refusal, SlotDir
@@ -132,6 +132,8 @@ class CheckpointReader:
         head, strings = self._store.patiently(lambda: self._read(name, replica))
         if WAITING not in head.parts:
             strings.insert(len(replica.saved), bytearray())
+        elif head.task != replica.id:  # the rank that has the number of this file makes its calls
+            strings[len(replica.saved)] = bytearray()
         replica.load(strings, head.made, from_file=True)
         return head.delivered
 
@@ -141,7 +143,7 @@ class CheckpointReader:
             self._manifest = self._store.manifest(name)
         if self._manifest is None:
             raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} has no manifest any more")
-        with self._store.open_task(self._manifest, replica.id) as reader:
+        with self._store.open_task(self._manifest, template_of(replica.id, self._manifest.num_tasks)) as reader:
             head = reader.head
             _compare(name, replica, head)
             arrays = [memory_of(array) for array in replica.arrays]

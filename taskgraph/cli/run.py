@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,14 +19,14 @@ from taskgraph.checkpoints.place import locate
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import Config, refuse_unknown
-from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
 from taskgraph.launch.supervisor.supervisor import Supervisor
 from taskgraph.notices import say
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.system import slurm
-from taskgraph.system.driver_source import shown_config
+from taskgraph.system.driver_source import shown_config, shows_option, shows_steps
 
 if TYPE_CHECKING:
     from taskgraph.cli.idempotent import IdempotentCommand
@@ -80,6 +81,11 @@ LAUNCHER = click.option(
     callback=_read_spares,
     help="Keep the last K hosts, or those with these names, to take the place of others.",
 )
+@click.option(
+    "--min-ranks",
+    type=click.IntRange(1),
+    help="Let tg.steps go on with as few ranks when hosts with GPUs are lost. Sets TASKGRAPH_OTHER_RANKS.",
+)
 @click.option("--no-replace", is_flag=True, help="Do not launch the job again only to make it faster.")
 @click.option(
     "--hang-timeout",
@@ -102,6 +108,7 @@ def run(
     ranks: int | None,
     relaunches: int,
     spare_hosts: int | list[str],
+    min_ranks: int | None,
     no_replace: bool,
     hang_timeout: float | None,
     checkpoint: str | None,
@@ -132,6 +139,8 @@ def run(
         os.environ["TASKGRAPH_CHECKPOINT"] = checkpoint
     if record is not None:
         os.environ["TASKGRAPH_RECORD"] = record
+    if min_ranks is not None:
+        os.environ["TASKGRAPH_OTHER_RANKS"] = "1"
     try:
         if not words:
             raise UsageError("no driver: name a Python file, or write the command after a double dash")
@@ -146,7 +155,10 @@ def run(
             ulfm=ulfm,
             uses_srun=launcher == "srun",
             relaunches=relaunches,
+            min_ranks=min_ranks,
         )
+        if min_ranks is not None and min_ranks > launch.first.ranks:
+            raise UsageError(f"--min-ranks {min_ranks} is more than the job's {launch.first.ranks}: give at most that")
         if dry_run:
             line = launch.command(launch.first).line
             for text in _described(launch):
@@ -162,6 +174,8 @@ def run(
         if idempotent is not None and (finished := idempotent.finished_run()) is not None:
             say(finished.describe())
             return
+        if config is not None:
+            _refuse_other_ranks(words, replace(config, num_tasks=launch.first.ranks))
         supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
         if stop_after is not None:
             timer = threading.Timer(stop_after, supervisor.receive, [signal.SIGUSR1])
@@ -185,6 +199,17 @@ def _has_heartbeat(config: Config) -> bool:
         if config.checkpoint is not None and (place := locate(config.checkpoint, os.environ)).is_local:
             return any(Path(place.path, config.name).glob("live.*"))
     return False
+
+
+def _refuse_other_ranks(words: Sequence[str], config: Config) -> None:
+    """Raise `UsageError` if the job would refuse its checkpoint, after imports that may take minutes."""
+    if config.checkpoint is None or config.other_ranks or not shows_steps(words) or shows_option(words, "other_ranks"):
+        return
+    with suppress(CheckpointError, OSError):  # the job says so
+        if (place := locate(config.checkpoint, os.environ)).is_local and Path(place.path, config.name).is_dir():
+            from taskgraph.checkpoints.loading import ranks_of_checkpoint  # imports NumPy, as below
+
+            ranks_of_checkpoint(replace(config, checkpoint_timeout_s=0))
 
 
 def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentCommand | None:

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
 from taskgraph.errors import CheckpointTooNew
-from taskgraph.ids import Epoch, Generation
+from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
 
@@ -268,6 +268,16 @@ def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
         current = [one for one in of_run if in_current_history(one.name.boundary, one.name.generation, history)]
         ordered += sorted(current, key=lambda one: (one.name.boundary, one.name.generation), reverse=True)
     return ordered
+
+
+def template_of(task: TaskId, saved: int) -> TaskId:
+    """Return the file that a task is restored from, if a checkpoint has so many. A new rank takes the last one."""
+    return min(task, saved - 1)
+
+
+def read_by(task: TaskId, saved: int, tasks: int) -> list[TaskId]:
+    """Return the files that one of `tasks` reads of a checkpoint that has `saved` ones. Its template is the last."""
+    return [*range(task + tasks, saved, tasks), template_of(task, saved)]
 
 
 def is_extended(manifest: Manifest, epochs: int | None) -> bool:

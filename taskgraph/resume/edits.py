@@ -27,6 +27,7 @@ from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import Prints
 from taskgraph.state.entries import Entry, Missing, Slot, entries_of
 from taskgraph.state.kinds import BASE
+from taskgraph.state.layouts import shard_of
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.snapshot import LoopState, SavedState
@@ -60,6 +61,10 @@ class Start(NamedTuple):
         Each value, by path. None in format 2.
     settings
         The entries of each mapping that `values` knows only by its pickle, such as a configuration, by path.
+    shards
+        The shape of each distributed array, and the indices of this rank in it, by path.
+    batching
+        The `taskgraph.resume.position.Batching` of a loop over a loader, as a plain tuple. None: it is not known.
     """
 
     arguments: Inputs = ()
@@ -68,6 +73,8 @@ class Start(NamedTuple):
     times: Times = {}  # noqa: RUF012
     values: Mapping[str, tuple[int, str, str]] | None = None
     settings: Mapping[str, Inputs] = {}
+    shards: Mapping[str, tuple[Any, Any]] = {}
+    batching: tuple[Any, ...] | None = None
 
     @classmethod
     def of(cls, arguments: Inputs, state: LoopState) -> Start:
@@ -76,7 +83,13 @@ class Start(NamedTuple):
         times = times_among({path: one.slot.value for path, one in entries.items()})
         values = {path: (one.digest, one.form, text_of(one)) for path, one in entries.items()}
         settings = {path: found for path, one in entries.items() if (found := _settings_in(one))}
-        return cls((*arguments, *state.outside.constants), times=times, values=values, settings=settings)
+        shards = {
+            path: (shard.shape, shard.indices)
+            for path, one in entries.items()
+            if one.kind is not None and (shard := shard_of(one.slot.value, one.kind)) is not None
+        }
+        arguments = *arguments, *state.outside.constants
+        return cls(arguments, times=times, values=values, settings=settings, shards=shards)
 
     def encode(self) -> bytes:
         """Return what a snapshot stores."""

@@ -70,6 +70,8 @@ class Edit(NamedTuple):
         Whether the user has said ``resume="changed"``.
     environment
         The environment variables that the program names, and that differ.
+    of_other_ranks
+        The `Name` of the checkpoint, as a plain tuple, if another number of ranks has written it.
     """
 
     is_edited: bool = False
@@ -80,6 +82,7 @@ class Edit(NamedTuple):
     is_extended: bool = False
     is_forced: bool = False
     environment: tuple[str, ...] = ()
+    of_other_ranks: tuple[int, str, int] | None = None
 
 
 class _Finding(NamedTuple):

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from taskgraph.checkpoints.file import LOOP
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.ids import TaskId
+from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.summary import Summary
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.provenance import Edit
@@ -104,6 +108,17 @@ class TaskState(NamedTuple):
         """The size of the states of its loops."""
         return sum(mark.state.nbytes for mark in (*self.marks, self.next_step) if mark is not None)
 
+    def for_new_rank(self) -> TaskState:
+        """Return this for a rank that the job did not have. The files and the directories are those of another."""
+
+        def own(mark: Any) -> Any:
+            return mark and mark._replace(directories=None)
+
+        outputs = self.outputs and self.outputs._replace(positions=type(self.outputs.positions)(), names=(), shared=())
+        return self._replace(
+            marks=tuple(map(own, self.marks)), next_step=own(self.next_step), files={}, outputs=outputs
+        )
+
     def emptied(self) -> TaskState:
         """Return this without the states of its loops, so that their memory is freed."""
         return self._replace(marks=(), next_step=self.next_step and self.next_step._replace(state=Packed()))
@@ -139,6 +154,18 @@ def _to_be_viewed(state: TaskState) -> TaskState:
         return state
     large: Any = tuple(one if isinstance(one, bytes) else ArrayContent(one) for one in mark.state.large)
     return state._replace(next_step=mark._replace(state=mark.state._replace(large=large)))
+
+
+def read_state(store: CheckpointStore, manifest: Manifest, task: TaskId) -> TaskState:
+    """Return the state of a task in a checkpoint. Raises CheckpointError."""
+
+    def read() -> list[bytearray]:
+        with store.open_task(manifest, task) as reader:
+            parts = [bytearray(length) for length in reader.head.lengths]
+            reader.fill(parts)
+            return parts[reader.head.parts.index(LOOP) :]
+
+    return from_snapshot(store.patiently(read))
 
 
 def from_snapshot(parts: Sequence[Stored]) -> TaskState:

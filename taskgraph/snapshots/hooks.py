@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
+from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.stopping import Locate, epoch_at
 from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
@@ -39,12 +40,14 @@ class JoinedRanks(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramHooks:
-    """The hooks of a program. The first four are called on each rank before the first epoch, in this order.
+    """The hooks of a program. The first five are called on each rank before the first epoch, in this order.
 
     Attributes
     ----------
     compare
         Gets the communicator of all ranks, to compare how they have started.
+    other_ranks
+        Only if the job resumes from a checkpoint with another number of tasks. It gets the manifest.
     resumes
         Only if the job resumes from a checkpoint. It gets the summaries of the tasks of this rank, and a `Conclude`.
     joined
@@ -58,6 +61,7 @@ class ProgramHooks:
     """
 
     compare: Callable[[Intracomm], None] | None = None
+    other_ranks: Callable[[Manifest], None] | None = None
     resumes: Callable[[Mapping[TaskId, Summary], Conclude], None] | None = None
     joined: Callable[[JoinedRanks], None] | None = None
     with_checkpoints: Callable[[Requests], None] | None = None

@@ -236,6 +236,10 @@ class Libraries:
         For `taskgraph.steps`, by a name that checkpoints contain.
     cursors
         Return a `Cursor` for the iterable of a loop that is about to begin, or None.
+    layouts, shards
+        What `taskgraph.state.layouts` was told of classes, by their names.
+    batchings
+        Return the `taskgraph.resume.position.Batching` of a loader, or None.
     faults
         Return what has failed, given an exception. None: the program, for all that the library knows.
     uses_devices
@@ -256,6 +260,9 @@ class Libraries:
     open_files: list[Callable[[], Iterable[OpenFile]]] = field(default_factory=list)
     trackers: dict[str, Tracker] = field(default_factory=dict)
     cursors: list[Callable[[Iterable[Any]], Cursor | None]] = field(default_factory=list)
+    layouts: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
+    shards: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
+    batchings: list[Callable[[Any], Any]] = field(default_factory=list)
     faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
 
@@ -357,6 +364,11 @@ def parts_saved_with(value: object) -> list[object]:
     """Return the objects whose state the adapter of an object saves with it."""
     finders = (find for key, find in libraries.parts.items() if any(_is(base, key) for base in type(value).__mro__))
     return [part for find in finders for part in find(value)]
+
+
+def of_class(table: Mapping[str, Any]) -> PerType[list[Any]]:
+    """Return a function that finds what a table has for a class and its bases, by their names."""
+    return PerType(lambda cls: [one for base in cls.__mro__ for name, one in table.items() if _is(base, name)])
 
 
 def given_names() -> list[str]:

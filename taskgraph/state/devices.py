@@ -128,6 +128,11 @@ class RestoredAllocation:
             self.memory = cls.new(device, data.nbytes)
             self.write()
 
+    @property
+    def unwritten(self) -> NDArray[np.uint8] | None:
+        """The saved bytes, until they are on the device."""
+        return self._data  # type: ignore[no-any-return]
+
     def write(self) -> None:
         """Copy the bytes to the device, unless that is done."""
         if self._data is not None:

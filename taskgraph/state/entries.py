@@ -83,11 +83,14 @@ class Shortcuts(NamedTuple):
         Returns the attributes of an object that count.
     limit
         The most entries.
+    stand_in
+        Returns the object that is looked into in place of one. The slot of the entry still has the other.
     """
 
     summary: Callable[[Any], int | None] | None = None
     attributes: Callable[[object], dict[str, object]] = attributes_without_caches
     limit: int | None = None
+    stand_in: Callable[[Any], object] | None = None
 
 
 _NONE = Shortcuts()
@@ -119,7 +122,8 @@ def entries_of(
             found[slot.path] = Entry(slot, checksum(value))
             continue
         if id(value) not in seen:
-            seen[id(value)], inner = _entry(slot, paths, digests, shortcuts)
+            looked_at = slot if shortcuts.stand_in is None else slot._replace(value=shortcuts.stand_in(value))
+            seen[id(value)], inner = _entry(looked_at, paths, digests, shortcuts)
             start = paths.get(id(value), slot.path)
             todo.extend(one._replace(path=start + one.path, parent=slot.path) for one in inner)
         if slot.path not in found or paths.get(id(slot.holder)) is not None:

@@ -255,6 +255,15 @@ def register_cursor(find: Callable[[Iterable[Any]], Cursor | None]) -> None:
     libraries.cursors.append(find)
 
 
+def register_batching(find: Callable[[Any], Any]) -> None:
+    """Let the epochs of a loader go on with another number of ranks.
+
+    `find` gets the iterable of a loop, and the objects within it. It returns the `Batching` of a loader, and None for
+    any other object.
+    """
+    libraries.batchings.append(find)
+
+
 def lacks_position(iterable: object) -> str | None:
     """Return what was declared as the reason why a loop cannot resume from the ``state_dict`` of an iterable."""
     declared = adapter_of(type(iterable)).lacks_position

@@ -97,6 +97,8 @@ class Kind:
         Whether a restarted function makes the content again, so that it is not saved.
     is_tensor
         Whether the object has hooks, and may share its memory with arrays.
+    is_generator
+        Whether it is a generator of random numbers, which `seed` gives a new stream.
     is_given
         Whether the program has said what belongs to the object, so that nothing else looks into it.
     order
@@ -110,6 +112,7 @@ class Kind:
     is_fixed = False
     is_made_again = False
     is_tensor = False
+    is_generator = False
     is_given = False
     order = 0
 
@@ -155,6 +158,20 @@ class Kind:
     def shard(self, value: Any) -> Shard | None:
         """Return which part of a distributed array an object has, or None."""
         return None
+
+    def detached(self, content: Any) -> object:
+        """Return an object with the numbers of a saved content, or None. The program's own memory stays as it is."""
+        return None
+
+    def numbers(self, value: Any) -> NDArray[Any] | None:
+        """Return the numbers of an array of some sort, on the host, or None. They need not be a copy."""
+        return None
+
+    def set_numbers(self, value: Any, numbers: NDArray[Any]) -> None:
+        """Give an array such numbers. One that the loop has made may get another shape."""
+
+    def seed(self, value: Any, seed: int) -> None:
+        """Let a generator begin a new stream, given a number of 128 bits."""
 
     def check(self, path: str, value: Any) -> None:
         """Raise `Unkeepable` if the content of an object outside of the function means nothing in another process."""

@@ -71,7 +71,7 @@ from taskgraph.state.packed import ArrayContent, is_large
 from taskgraph.state.pointers import pointer_bytes
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.state.reopened import FILE_TO_WRITE, can_be_reopened
-from taskgraph.state.views import base_of
+from taskgraph.state.views import base_of, own_memory
 
 IDENTITIES = (
     weakref.ref, *weakref.ProxyTypes, logging.Logger, threading.Thread,  threading.Condition,
@@ -134,6 +134,18 @@ class _Array(Kind):
 
     def memory(self, value: Any) -> Memory | None:
         return None if value.dtype.hasobject else Memory(np.asarray(value), whole=base_of(value))
+
+    def detached(self, content: Any) -> object:
+        data = content[0]
+        return data if data is None or base_of(data) is None else data.copy(order="K")
+
+    def numbers(self, value: Any) -> Any:
+        return np.asarray(value)
+
+    def set_numbers(self, value: Any, numbers: Any) -> None:
+        if value.shape != numbers.shape and base_of(value) is not None:
+            own_memory(value)
+        self.fill(value, (numbers, array_attributes(value)))
 
 
 class _Sequence(Kind):

@@ -225,7 +225,7 @@ class _PythonGenerator(Kind):
     """A generator of random numbers of the module `random`."""
 
     levels = 4
-    has_hidden_state = True
+    has_hidden_state = is_generator = True
 
     def parts(self, value: Any) -> Parts:
         return named(attributes_of(value))
@@ -236,6 +236,9 @@ class _PythonGenerator(Kind):
     def fill(self, value: Any, content: Any) -> None:
         value.setstate(content[0])
         set_attributes(value, attributes_of(value), content[1])
+
+    def seed(self, value: Any, seed: int) -> None:
+        value.seed(seed)
 
 
 class StatefulGenerator(Kind):
@@ -254,12 +257,19 @@ class StatefulGenerator(Kind):
         value.set_state(content)
 
 
+class _RandomState(StatefulGenerator):
+    is_generator = True
+
+    def seed(self, value: Any, seed: int) -> None:
+        value._bit_generator.state = type(value._bit_generator)(seed).state
+
+
 class _Generator(Kind):
     """A generator of random numbers of NumPy."""
 
     levels = 3
     has_attributes = False
-    has_hidden_state = True
+    has_hidden_state = is_generator = True
 
     def parts(self, value: Any) -> Parts:
         return [(".bit_generator.seed_seq", value.bit_generator.seed_seq)]
@@ -269,6 +279,9 @@ class _Generator(Kind):
 
     def fill(self, value: Any, content: Any) -> None:
         value.bit_generator.state = content
+
+    def seed(self, value: Any, seed: int) -> None:
+        value.bit_generator.state = type(value.bit_generator)(seed).state
 
 
 class _SeedSequence(Kind):
@@ -286,7 +299,7 @@ class _SeedSequence(Kind):
 
 PYTHON_GENERATOR, STATEFUL_GENERATOR, GENERATOR, SEED_SEQUENCE = (
     _PythonGenerator(),
-    StatefulGenerator(),
+    _RandomState(),
     _Generator(),
     _SeedSequence(),
 )

@@ -17,6 +17,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import (
     Adapter,
+    adapt,
     full_name,
     give,
     give_protector,
@@ -63,6 +64,12 @@ class Marker(Protocol):
     def __exit__(self, kind: type[BaseException] | None, /, *details: object) -> None: ...
     def __iter__(self) -> Self: ...
     def __next__(self) -> int: ...
+    def carry_over(self, step: int, then: Any, now: Any) -> int | None:
+        """Return the step at which an epoch goes on, if the first `next` has resumed on another number of ranks.
+
+        `then` and `now` are its `taskgraph.adapters.loaders.Batching`; the first is None if it is not known. The user
+        is told. The result is None if the job has as many ranks as before.
+        """
 
 
 def register(
@@ -310,6 +317,28 @@ class _Registered(Kind):
 
     def hidden(self, value: Any) -> object:
         return fingerprint({"": self.borrow(value)[0]}, ())
+
+    def detached(self, content: Any) -> object:
+        return SavedObject(*(loads(content) if type(content) is bytes else content))
+
+    def numbers(self, value: Any) -> Any:
+        state = self.borrow(value)[0]
+        (only,) = state.values() if isinstance(state, dict) and len(state) == 1 else (state,)
+        return only if isinstance(only, np.ndarray) else None
+
+    def set_numbers(self, value: Any, numbers: Any) -> None:
+        state, numbers = self.borrow(value)[0], numbers.reshape(self.numbers(value).shape)
+        self.fill(value, (dict.fromkeys(state, numbers) if isinstance(state, dict) else numbers,))
+
+
+@dataclass
+class SavedObject:
+    """Stands for a registered object, and has the state that it has saved."""
+
+    state: Any
+
+
+adapt(lambda cls: cls is SavedObject, Adapter(_Registered("", lambda one: one.state, setattr), is_given=True))  # type: ignore[arg-type]
 
 
 class Global:

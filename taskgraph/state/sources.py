@@ -31,6 +31,12 @@ def innermost(source: object) -> Iterator[Any]:
             yield from innermost(part)
 
 
+def within_source(source: object) -> Iterator[Any]:
+    """Yield the source of a loop, and then the objects that it leads to, the nearest first."""
+    yield source
+    yield from (value for value, _ in _walk(source, {}).values())
+
+
 class SourceParts:
     """The objects that a loader or a data set leads to, without the items of long containers.
 

@@ -9,16 +9,15 @@ import os
 import sys
 from functools import partial
 
-from taskgraph.checkpoints.file import LOOP
 from taskgraph.checkpoints.inputs import differences
 from taskgraph.config import Config
 from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.outputs.relocation import with_moved_files
 from taskgraph.protocol.attempts import are_of_one_run
-from taskgraph.protocol.checkpoints import inputs_of
+from taskgraph.protocol.checkpoints import inputs_of, template_of
 from taskgraph.resume.finished import FinishedRun
-from taskgraph.resume.task_state import TaskState, from_snapshot
+from taskgraph.resume.task_state import read_state
 from taskgraph.steps_loop.meetings import meet_after_job
 from taskgraph.system.invocation import inherited_environment
 from taskgraph.system.mpi import open_communicator
@@ -45,14 +44,16 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
     ranks = config.num_tasks
     rank = open_communicator().rank if ranks > 1 else 0
     meet = partial(meet_after_job, ranks)
+    template = template_of(rank, run.manifest.num_tasks)
     if run.manifest.final:  # an earlier state would cut the results
-        state = with_moved_files(run.store.patiently(lambda: _final_state(run, rank)))
+        state = read_state(run.store, run.manifest, template)
+        state = with_moved_files(state if template == rank else state.for_new_rank())
         files.start(meet, resumes=True, is_first_rank=rank == 0)
         files.restore(state.outputs, state.files, meet, is_edited=False)
         files.finish()
     files.leave()
     driver = getattr(sys.modules["__main__"], "__file__", None)
-    changes = run.changes([rank], sys.orig_argv, driver and os.path.abspath(driver), inherited_environment())
+    changes = run.changes([template], sys.orig_argv, driver and os.path.abspath(driver), inherited_environment())
     changes += differences(run.manifest.inputs, inputs_of(config))
     has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
     if changes:
@@ -60,10 +61,3 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
     if not has_changed_anywhere and rank == 0:
         say(run.describe())
     return SystemExit(int(has_changed_anywhere))
-
-
-def _final_state(run: FinishedRun, rank: int) -> TaskState:
-    with run.store.open_task(run.manifest, rank) as reader:
-        parts = [bytearray(length) for length in reader.head.lengths]
-        reader.fill(parts)
-        return from_snapshot(parts[reader.head.parts.index(LOOP) :])

@@ -60,7 +60,7 @@ class _Process:
             self._start(frame, options)
         assert self.session is not None
         for option, value in options.items():
-            if option not in self.options or self.options[option] != value:
+            if option not in self.options or _comparable(self.options[option]) != _comparable(value):
                 raise UsageError(f"{option}={value!r}: the first loop over tg.steps starts the job: give options there")
         if self.session.is_over:
             raise UsageError("tg.steps is used after its job has ended: let the SystemExit of a loop end the program")
@@ -95,6 +95,11 @@ class _Process:
         """Make the calls of a program that has ended without a loop."""
         for function, arguments, keywords in self.calls:
             function(*arguments, **keywords)
+
+
+def _comparable(value: object) -> object:
+    """Return an option without its functions. A loop that begins again makes new ones for ``other_ranks``."""
+    return {key: callable(one) or one for key, one in value.items()} if type(value) is dict else value
 
 
 _process = _Process()
@@ -159,7 +164,9 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
         The names of variables that are not saved: they have the value that the code before the loop gives them.
     **options
         The options of `taskgraph.Job`, such as `checkpoint`, and its `name`, by default that of the script. The first
-        loop of a program takes them.
+        loop of a program takes them. ``other_ranks=True`` lets the job resume on another number of ranks. A dictionary
+        does too, and gives values their rules by name: a `split`, ``"sum"``, ``"rank 0"``, ``"own"``, ``"anew"``, or a
+        function that gets the list of all old values and returns that of this rank.
 
     Raises
     ------
@@ -228,6 +235,14 @@ class _Marker:
 
     def __next__(self) -> int:
         return next(self._steps)
+
+    def carry_over(self, step: int, then: Any, now: Any) -> int | None:
+        assert _process.session is not None
+        if (other := _process.session.other_ranks) is None or not other.has_just_arrived(_process.session.beats):
+            return None
+        step = other.carry(step, then, now)
+        other.say()
+        return step
 
 
 def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> T:

@@ -13,6 +13,7 @@ from typing import Any, cast
 from taskgraph.errors import UsageError
 from taskgraph.notices import say
 from taskgraph.resume.last_item import checksum_of_item
+from taskgraph.resume.position import Batching, batching_of
 from taskgraph.state import random_state
 from taskgraph.state.adapter import Cursor, adapter_of, libraries
 from taskgraph.state.attributes import ATOMS, attributes_of
@@ -101,6 +102,14 @@ class Items:
         """Return what `resume` needs, apart from the number of the step."""
         return self._start
 
+    def first_place(self, place: bytes) -> bytes:
+        """Return the place from which `resume` draws the items again from the first, given any that was saved."""
+        return place
+
+    def batching(self) -> Batching | None:
+        """Return how the samples are dealt to the ranks. None: the items come from no loader."""
+        return batching_of(self._source)
+
     def align(self, place: bytes) -> None:
         """Let the items begin where they did in the run that has saved a place. Raise UsageError if they cannot."""
 
@@ -127,6 +136,9 @@ class _Indexed(Items):
     """Items that the number of the step stands for."""
 
     can_go_on = True
+
+    def batching(self) -> None:
+        return None
 
     def as_state(self) -> None:
         return None
@@ -210,6 +222,10 @@ class _Stateful(Items):
     def place(self) -> bytes:
         return _CHECKED + dumps((self._start, self._first, self._early, self.last))
 
+    def first_place(self, place: bytes) -> bytes:
+        start = loads(place.removeprefix(_CHECKED))[0] if place.startswith(_CHECKED) else b""
+        return _CHECKED + dumps((start, None, None, 0))
+
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         if not place.startswith(_CHECKED):  # a release that has saved the state alone
             self._start, self._first = b"", None
@@ -255,6 +271,9 @@ class _WithCursor(Items):
 
     def place(self) -> bytes:
         return b"" if self._items is None else _OF_CURSOR + dumps((super().place(), self._cursor.place(self._items)))
+
+    def first_place(self, place: bytes) -> bytes:
+        return cast("bytes", loads(place.removeprefix(_OF_CURSOR))[0]) if place.startswith(_OF_CURSOR) else place
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         if place.startswith(_OF_CURSOR):  # else an earlier release has saved it

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any
 
 from taskgraph.checkpoints.inputs import ARGUMENTS
-from taskgraph.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.checkpoints.loading import ranks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.checkpoints.schedule import NEVER_S
 from taskgraph.config import Config, from_environment
@@ -25,6 +25,7 @@ from taskgraph.protocol.pulse import JobPosition
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.hooks import ProgramHooks
 from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.state.layouts import Rule, checked_rules
 from taskgraph.system.driver_source import default_name
 from taskgraph.system.launcher import Launched, detect
 from taskgraph.system.mpi import open_communicator
@@ -51,6 +52,8 @@ class StepsJob(BaseJob):
         Returns how far the program is.
     checkpoint_steps
         The number of outermost steps between two checkpoints. None: a time decides.
+    rules
+        What the user has said of values for another number of ranks, by path.
     has_kept_steps
         Whether this launch has resumed from a state that has the work of any step.
     """
@@ -59,6 +62,11 @@ class StepsJob(BaseJob):
         options = dict(options)
         for option in _FIXED.keys() & options.keys():
             raise UsageError(f"{option}={options[option]!r} is no option of tg.steps: {_FIXED[option]}")
+        self.rules: dict[str, Rule] = {}
+        if isinstance(other_ranks := options.get("other_ranks"), Mapping):
+            self.rules, options["other_ranks"] = checked_rules(other_ranks), True
+        elif not isinstance(other_ranks, int | str | None):
+            raise UsageError(f"other_ranks={other_ranks!r:.60}: give True, or rules such as {{'u': tg.split(0)}}")
         name = options.pop("name", None) or from_environment("name", os.environ) or _name_of_script()
         super().__init__(name, ranks, **options)
         config = self.config
@@ -147,14 +155,9 @@ def will_resume(config: Config) -> bool:
     Raises
     ------
     UsageError
-        Its checkpoint has another number of ranks.
+        Its checkpoint has another number of ranks, and it does not have ``other_ranks``.
     """
-    ranks = tasks_of_checkpoint(numbered(config), also_finished=config.resume in ("require", "idempotent"))
-    if ranks not in (None, config.num_tasks):
-        raise UsageError(
-            f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now: a "
-            f"program with tg.steps needs as many as before. Start it with -n {ranks}, or afresh with resume='never'"
-        )
+    ranks = ranks_of_checkpoint(numbered(config))
     attempt = SupervisedAttempt.of(config.supervised)
     return ranks is not None or (attempt is not None and attempt.has_state)
 

@@ -266,7 +266,8 @@ class Loop:
             nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
                 session.claim(nbytes + self._state.growth().certain)
-            self._start = Start.of((), self._state).encode()
+            batching = None if session.job.config.checkpoint is None else self._items.batching()
+            self._start = Start.of((), self._state)._replace(batching=batching and tuple(batching)).encode()
             for gap in self._state.gaps():
                 note_gap(gap)
         return nbytes
@@ -285,13 +286,15 @@ class Loop:
         moves = moves_since(self._session.saved.origin.get("temporary", {}), os.environ)
         self._items.moves_back = [Relocation(new, old).copy for old, new in moves.items()]
         self._items.align(mark.items)
+        if (other_ranks := self._session.other_ranks) is not None:
+            mark = other_ranks.with_position(mark, self._items)
         now = self.count.steps = self._items.length
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
             at = "over" if mark.step is None else f"at step {mark.step}"
             raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
         edit = self._session.edit
         is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
-        has_iterator = bool(mark.iterator) and self._state.iterator is not None and not is_other
+        has_iterator = bool(mark.iterator) and self._state.iterator is not None and not (is_other or other_ranks)
         if mark.iterator and not has_iterator:
             self._state.skip_iterator()
         items = None if mark.step is None else self._items.resume(0 if has_iterator else mark.step, mark.items)
@@ -301,7 +304,7 @@ class Loop:
         self._directory.restore(mark.directories, edit, moves)
         if mark.state.pickled:
             with self._refusals(), self._state.places_kept():
-                self._restore(mark, [Relocation(old, new) for old, new in moves.items()])
+                mark = self._restore(mark, [Relocation(old, new) for old, new in moves.items()])
         if has_iterator and items is not None:
             items, self._items.last = self._state.iterator, mark.last_item
         random_state.restore(mark.random)
@@ -319,7 +322,7 @@ class Loop:
             why = f"drawn again, and item {mark.step} is another one than the first time"
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
-    def _restore(self, mark: Mark, moves: list[Relocation]) -> None:
+    def _restore(self, mark: Mark, moves: list[Relocation]) -> Mark:
         """Restore the values. Paths follow the temporary directories in `moves`, and a run that was copied."""
         assert self._session.saved is not None
         of_run = self._session.files.relocation(self._session.saved.outputs)
@@ -327,9 +330,22 @@ class Loop:
             moves = [of_run, *moves]
         for move in moves:
             mark = mark._replace(start=move.start(mark.start, self._state))
-        self._restore_values(mark)
+        if self._session.other_ranks is None:
+            self._restore_values(mark)
+        else:
+            with self._session.converting() as other_ranks:
+                unread = () if mark.step is None else self._state.set_by_next_step()
+                mark = other_ranks.restore(self._state, mark, self._place, unread, self._drawn())
         for move in moves:
             move.variables(self._state)
+        return mark
+
+    def _drawn(self) -> Literal["refuse", "keep"] | None:
+        """Return what to do about data that begins differently after an edit. None: it cannot have been drawn anew."""
+        session = self._session
+        if session.job.config.resume == "changed" or not (session.has_drawn or seeds.has_unseeded_generator()):
+            return None
+        return "keep" if session.job.config.resume == "keep" else "refuse"
 
     def _restore_values(self, mark: Mark) -> None:
         session, edit = self._session, self._session.edit
@@ -342,9 +358,8 @@ class Loop:
         if edit is not None and edit.is_edited and (merge := Merge(self._state, start, steps)):
             if edit.inputs:
                 merge.refuse_other_case(edit.inputs)
-            drawn: Literal["refuse", "keep"] = "keep" if session.job.config.resume == "keep" else "refuse"
-            may_be_drawn = not edit.is_forced and (session.has_drawn or seeds.has_unseeded_generator())
-            changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn if may_be_drawn else None)
+            drawn = None if edit.is_forced else self._drawn()
+            changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn)
             if changes and session.meetings.rank in edit.listing:
                 session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
             return

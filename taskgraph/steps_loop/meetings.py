@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import xxhash
@@ -20,6 +20,8 @@ from taskgraph.system.rank_status import RankStatusTable
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
+
+T = TypeVar("T")
 
 _STEPS, _MEETINGS, _LEFT, _LEFT_AFTER, _FUNCTION, _LINE, _LAST_EXIT = range(len(Counters._fields))
 _DEATH_S = 30.0
@@ -82,6 +84,27 @@ class Meetings:
         buffer = bytearray(data if self.rank == root else int(size))
         self._engine.call(lambda: self._wait(communicator.Ibcast(buffer, root), "at a broadcast"))
         return buffer.decode()
+
+    def allgather(self, value: T) -> list[T]:
+        """Return the object of each rank. All ranks call this, and the next two."""
+        return self._exchange([value], lambda ranks: ranks.allgather(value))
+
+    def alltoall(self, values: list[T]) -> list[T]:
+        """Send an object to each rank, and return that of each."""
+        return self._exchange(values, lambda ranks: ranks.alltoall(values))
+
+    def allreduce(self, value: T, merge: Callable[[T, T], T]) -> T:
+        """Return what a function makes of the objects of all ranks."""
+        return self._exchange(value, lambda ranks: ranks.allreduce(value, merge))
+
+    def _exchange(self, alone: T, call: Callable[[Any], T]) -> T:
+        """Make a call that blocks, once all ranks have come. A death meanwhile ends the launch."""
+        if self._communicator is None:
+            return alone
+        from mpi4py.util import pkl5
+
+        self.meet("at an exchange")
+        return call(pkl5.Intracomm(self._communicator))
 
     def _meet(self, place: str, numbers: Sequence[float]) -> list[float]:
         from mpi4py import MPI

@@ -12,9 +12,10 @@ import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from taskgraph._native.steps import Count
+from taskgraph.checkpoints.relative_place import with_absolute_place
 from taskgraph.checkpoints.schedule import LIMIT_S
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -22,6 +23,7 @@ from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.outputs.relocation import with_moved_files
 from taskgraph.protocol.checkpoint_requests import Requests
+from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.protocol.pulse import JobPosition
@@ -51,6 +53,9 @@ from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.tasks.framework import LARGE_STATE, Stored
+
+if TYPE_CHECKING:
+    from taskgraph.steps_loop.other_ranks.way_back import OtherRanks
 
 FOR_GOOD = 3
 """After so many boundaries in a row that could not be taken, a job is not protected."""
@@ -89,6 +94,8 @@ class Session:
         Whether there was such a state.
     edit
         How this run differs from the one that wrote this state to a checkpoint. None: it comes from no checkpoint.
+    other_ranks
+        Converts that state if another number of ranks has written it. Else None.
     has_drawn
         Whether the code before the first loop may have drawn from a generator of the process that has no seed.
     strides
@@ -119,6 +126,8 @@ class Session:
         self.saved: TaskState | None = None
         self.has_resumed = False
         self.edit: Edit | None = None
+        self.other_ranks: OtherRanks | None = None
+        self._of_other_ranks: Manifest | None = None
         self.has_drawn = job.config.checkpoint is not None and seeds.has_drawn_unseeded()
         self.strides: dict[object, Stride] = {}
         self.steps_before = 0
@@ -155,7 +164,12 @@ class Session:
         job.position = self._position
         resumes = None if self._provenance is None else self._provenance.compare
         job.hooks = ProgramHooks(
-            resumes=resumes, joined=self._join, with_checkpoints=self._use, locate=self._locate, watched=self.watched
+            other_ranks=self._note_other_ranks,
+            resumes=resumes,
+            joined=self._join,
+            with_checkpoints=self._use,
+            locate=self._locate,
+            watched=self.watched,
         )
 
     # ---- for the loops ----
@@ -168,6 +182,10 @@ class Session:
             self._engine.next_epoch()
         self.files.start(self._meet_for_files, resumes=self.saved is not None, is_first_rank=self.meetings.rank == 0)
         config = self.job.config
+        if self.saved is not None and self.edit is not None and self.edit.of_other_ranks is not None:
+            from taskgraph.steps_loop.other_ranks.way_back import OtherRanks  # few launches need these modules
+
+            self.other_ranks = OtherRanks(with_absolute_place(config), self.edit, self.meetings, self.job.rules)
         self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
         self._first_boundary = self._engine.epoch + (self.saved is None)
         if config.check_plan is not None:
@@ -370,8 +388,13 @@ class Session:
         has_worked = self.job.has_kept_steps = bool(saved.earlier_steps or any(loop.count.step for loop in self.loops))
         if not has_worked:
             self._positions[self._engine.epoch] = NO_STEP
-        is_edited = self.edit is not None and self.edit.is_edited
+        is_edited = self.other_ranks is not None or (self.edit is not None and self.edit.is_edited)
+        if self.other_ranks is not None:
+            self.other_ranks.arrive(self.beats)
         self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited)
+        if self.other_ranks is not None:
+            with self.files.committing(has_calls=True):
+                self.other_ranks.make_calls()
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
         self.watched.is_on_its_way_back = False
         if self.meetings.rank == 0:
@@ -382,7 +405,14 @@ class Session:
         if self._checked is not None:
             self._checked.begin()
         with self._in_engine():
-            return has_worked and self.repeated.resumed(saved.time, excerpts)
+            return has_worked and self.other_ranks is None and self.repeated.resumed(saved.time, excerpts)
+
+    @contextmanager
+    def converting(self) -> Iterator[OtherRanks]:
+        """Return the context in which all ranks work with `other_ranks`."""
+        assert self.other_ranks is not None
+        with self._in_engine():
+            yield self.other_ranks
 
     def compare_step(self, step: int, excerpts: Excerpts, habits: Habits) -> None:
         """Compare a step of the innermost loop that has run again with its first run. All ranks call this."""
@@ -506,6 +536,9 @@ class Session:
 
     # ---- for the engine ----
 
+    def _note_other_ranks(self, manifest: Manifest) -> None:
+        self._of_other_ranks = manifest
+
     def _join(self, ranks: JoinedRanks) -> None:
         self.meetings.join(ranks.communicator, ranks.local, RankStatusTable.open(ranks.status_table))
         if self.job.config.check is None:
@@ -535,6 +568,9 @@ class Session:
         if from_file and self._provenance is not None:
             self.edit = self._provenance.edit_of(self.meetings.rank, state.time)
             state = state.at_end if self.edit.is_extended and state.at_end is not None else state
+            if (manifest := self._of_other_ranks) is not None:
+                self.edit = self.edit._replace(of_other_ranks=(*manifest.name,))
+                state = state.for_new_rank() if self.meetings.rank >= manifest.num_tasks else state
         self._state = state._replace(edit=self.edit)
         self.saved = state if state.next_step is not None or state.has_returned else None
         self.job.has_kept_steps = state.has_returned

@@ -9,7 +9,7 @@ import inspect
 import io
 import random
 import types
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
@@ -24,12 +24,12 @@ from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.by_name import named_in_texts
 from taskgraph.state.constants import note_constants
 from taskgraph.state.covered import cover
-from taskgraph.state.cpython.flow import code_within, live_after
+from taskgraph.state.cpython.flow import code_within, live_after, set_by_next_step
 from taskgraph.state.cpython.names import names_used
 from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.dry_run import unrestorable_among, views_among
 from taskgraph.state.enclosed import Enclosed
-from taskgraph.state.entries import Entry, Slot, assign, entries_of, is_ours
+from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
 from taskgraph.state.excerpts import Excerpts, excerpts_of
 from taskgraph.state.gaps import Gap, how_to_save, note_gap
 from taskgraph.state.globals import Globals
@@ -297,6 +297,34 @@ class Variables(LoopState):
         names = (name for one in self._nameless for name in (one.path, self._all_paths().get(id(one.value))) if name)
         return tuple(name + end for name in names for end in ".[") if self._is_owned else ()
 
+    # ---- for another number of ranks ----
+
+    def objects(self) -> Found:
+        """Return the objects that are restored in place."""
+        return dict(self._found)
+
+    def enclosed(self) -> list[Slot]:
+        """Return the values that only the closures of libraries lead to."""
+        return list(self._enclosed.slots())
+
+    def fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]] = ()) -> None:
+        """Restore some objects in place, and assign no variable."""
+        self._fill(contents, iterators)
+
+    def is_optional(self, path: str) -> bool:
+        """Return whether an object is one that the loop can do without, as it can without its iterator."""
+        return path.startswith((_ITEMS, *self._optional))
+
+    def left_out(self, path: str) -> LeftOut | None:
+        """Return what stands for an object within a scratch object. None: the path leads through none."""
+        return LeftOut(path) if self._is_in_scratch(path) else None
+
+    def set_by_next_step(self) -> set[str]:
+        """Return the paths of the variables that a step assigns before it reads them."""
+        frame = self._frames[0]
+        names = set() if self._is_owned else set_by_next_step(frame.f_code, frame.f_lasti)
+        return set(names) - {one.path for one in self._used} - named_in_texts(frame, frozenset(frame.f_locals))
+
     # ---- the iterator of the loop ----
 
     @property
@@ -372,9 +400,9 @@ class Variables(LoopState):
                 raise
             note_gap(Gap(path, "impossible to restore", str(error)))
 
-    def entries(self) -> dict[str, Entry]:
-        """Return each value of the state by its path."""
-        return entries_of(self._roots(), self._all_paths())
+    def entries(self, *, digests: bool = True) -> dict[str, Entry]:
+        """Return each value of the state by its path. Without `digests` no array is read."""
+        return entries_of(self._roots(), self._all_paths(), digests=digests)
 
     def assign(self, slot: Slot, value: object) -> None:
         """Let a variable, an attribute or an item refer to a value."""

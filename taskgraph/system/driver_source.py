@@ -33,6 +33,13 @@ def shows_graph(program: Sequence[str]) -> bool:
     return _used_by(program) & (_OF_STEPS | _OF_OTHERS) == {"Job"}
 
 
+def shows_option(program: Sequence[str], option: str) -> bool:
+    """Return whether the source of a command gives an option to any call, or names its variable."""
+    nodes = (node for nodes in source_of(program).values() for node in nodes)
+    words = (node.arg if isinstance(node, ast.keyword) else getattr(node, "value", None) for node in nodes)
+    return any(word in (option, variable_of(option)) for word in words)
+
+
 def _used_by(program: Sequence[str]) -> set[str]:
     return {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
 

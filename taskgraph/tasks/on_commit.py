@@ -195,6 +195,13 @@ class CommitCalls:
             self._waiting.popleft()
 
 
+def make_saved_calls(saved: bytes, calls_done: int) -> None:
+    """Run the pending calls in the snapshot of a task that no longer exists. They must not refer to it."""
+    calls = CommitCalls(None)
+    calls.load(saved, calls_done)
+    calls.make_all(sys.maxsize, lambda made: None)
+
+
 def describe(function: object) -> str:
     """Return the name of a callable, for messages."""
     if isinstance(function, functools.partial):

@@ -43,3 +43,16 @@ def test_a_job_finishes_without_the_host_whose_device_stays_broken(lab, submit, 
     assert job.text().count("a device on n2 has failed") == 2, job.text()
     assert re.search(f"{said}(?s:.*)goes on at step [1-5]", job.text()), job.text()
     assert_nothing_left(lab, lab.names)
+
+
+def test_a_job_without_a_spare_goes_on_with_fewer_ranks_if_it_may(lab, submit):
+    (folder := lab.directory / "devices-fewer").mkdir()
+    flags = ["--torch", "--min-ranks", "2", "--checkpoint", str(folder)]
+    command = [sys.executable, "-m", "taskgraph", "run", *flags, str(PROGRAM), "n2", "for good"]
+    env = environment() | {"GLOO_SOCKET_IFNAME": "eth0"}
+    job = submit(command, "--nodes=3", "--ntasks-per-node=1", "--no-kill", "-D", folder, env=env)
+    assert job.finish(300) == "COMPLETED", job.text()
+    assert re.search("goes on with 2 of its 3 ranks(?s:.*)as saved: weights(?s:.*)goes on at step [1-5]", job.text())
+    ranks, sums = zip(*(line.split()[1:] for line in results(job.text())), strict=True)
+    assert (ranks, len(set(sums))) == (("0", "1"), 1), job.text()
+    assert_nothing_left(lab, lab.names)

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from taskgraph.adapters import Unsaved, is_of_program, not_protected
-from taskgraph.adapters.loaders import checksum_of_item
-from taskgraph.state.register import register
+from taskgraph.adapters.loaders import Batching, batching_of, checksum_of_item
+from taskgraph.state.register import Marker, register
 
 _SAME_BATCHES = "Let the batches follow from seeded generators, and from nothing that the steps change"
 
@@ -114,10 +114,13 @@ class Epoch:
         The epoch, and how often its loader was asked.
     last_batch
         A checksum of the last batch that has come through `noted`. 0: there is none.
+    batching
+        The `Batching` of the fetches so far, as a plain tuple. None: it is not known.
     """
 
     # A checkpoint of an earlier release lacks these.
     last_batch = 0
+    batching: tuple[Any, ...] | None = None
     _before_last: tuple[Any, ...] | None = None
     _numbers_at: dict[int, list[dict[str, object]]] = {}  # noqa: RUF012  # by fetch; -1: at the start
 
@@ -137,14 +140,22 @@ class Epoch:
         self._at_start = self._at_first = self._at_last = self._random()
         self._numbers_at = {-1: self._numbers.save()}
 
-    def fetch(self) -> None:
+    def fetch(self, batching: Batching) -> None:
         """Note that it is about to be asked."""
+        self.batching = tuple(batching)
         self._before_last, self._at_last = self._at_last, self._random()
         kept = {at: one for at, one in self._numbers_at.items() if at in (-1, 0, self.fetches - 1)}
         self._numbers_at = kept | {self.fetches: self._numbers.save()}
         if not self.fetches:  # a sampler draws its seed now
             self._at_first = self._at_last
         self.fetches += 1
+
+    def carry_over(self, marker: Marker, batching: Batching) -> bool:
+        """Count the fetches anew if the job has just resumed on another number of ranks. Return whether it has."""
+        fetches = marker.carry_over(self.fetches, self.batching and Batching(*self.batching), batching)
+        if fetches is not None:
+            self.fetches, self.last_batch, self.batching = fetches, 0, tuple(batching)
+        return fetches is not None
 
     def noted(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Return an iterator that stands for that of the loader."""
@@ -179,6 +190,12 @@ class Epoch:
         np.random.set_state(states[1])
         for generator, state in zip(self._generators, states[2:], strict=True):
             generator.set_state(state)
+
+
+def batching_of_all(loaders: Sequence[Any], batches: int = 1) -> Batching:
+    """Return how the loaders of a trainer deal their samples, if a fetch takes so many batches."""
+    found = {batching_of(one) for one in loaders}
+    return ((found.pop() if len(found) == 1 else None) or Batching()).in_groups(batches)
 
 
 register(_Numbers, save=_Numbers.save, restore=_Numbers.restore)

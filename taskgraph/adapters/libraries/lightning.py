@@ -6,12 +6,12 @@ Its own resume would begin the loader anew, and lose the metrics of the epoch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from taskgraph.adapters import IfPossible, is_of_program, require, wrap, wrapped
+from taskgraph.adapters import IfPossible, declare_layout, is_of_program, require, wrap, wrapped
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 
@@ -144,7 +144,7 @@ class _Fit:
         else:
             self._stream.note()
             next(self._marker)
-        self._epoch.fetch()
+        self._epoch.fetch(self._batching)
         plain(self._noted(batches))
 
     def _noted(self, batches: Any) -> Any:
@@ -152,16 +152,20 @@ class _Fit:
         return self._epoch.noted(batches) if hasattr(batches, "batches") else batches
 
     def _restore(self, batches: Any) -> None:
-        from taskgraph.adapters.libraries._replay import watched_data
+        from taskgraph.adapters.libraries._replay import batching_of_all, watched_data
 
         trainer, first = self._trainer, self._trainer.current_epoch
         self._stream = _Stream(batches, self._epoch)
         data = watched_data(trainer.fit_loop._combined_loader.flattened, trainer.datamodule)
+        self._batching = batching_of_all(trainer.fit_loop._combined_loader.flattened)
         marker = self._steps(None, epoch=vars(self._epoch), stream=self._stream.state, data=data, **_state_of(trainer))
         self._marker = self._ending.enter_context(marker)
         if next(self._marker, None) is None:
             self._has_ended = True
             raise StopIteration
+        if self._epoch.carry_over(marker, self._batching):
+            batches_of_epoch = trainer.fit_loop.epoch_loop.batch_progress.current
+            vars(batches_of_epoch).update(dict.fromkeys(vars(batches_of_epoch), self._epoch.fetches))
         for loader in trainer.fit_loop._combined_loader.flattened:
             for sampler in (
                 getattr(loader, "sampler", None),
@@ -200,7 +204,15 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
     wrap(trainer, "fit", fit)
 
 
+def _layout(trainer: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield what another number of ranks gets of a trainer. Each rank has metrics of its own for the epoch so far."""
+    yield "progress", "same"
+    yield from ((name, "own") for name in ("epoch", "results", "metrics", "loggers"))
+    yield from ((one, "own") for one in trainer.callbacks if not is_of_program(type(one).__module__))
+
+
 register(_Rest, save=_Rest.save, restore=_Rest.restore)
 register(_Versions, save=_Versions.save, restore=_Versions.restore)
 for _package in "lightning.pytorch", "pytorch_lightning":
     register(f"{_package}.Trainer", protect=_protect)
+    declare_layout(f"{_package}.Trainer", _layout)

@@ -5,11 +5,14 @@ Tested with 3.24.
 
 from __future__ import annotations
 
+import math
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from taskgraph.adapters import declare
+from taskgraph.adapters.arrays import Shard, declare_shard
 from taskgraph.state.register import register
 
 
@@ -23,6 +26,30 @@ def _save_vector(vector: Any) -> dict[str, Any]:
 def _restore_vector(vector: Any, state: dict[str, Any]) -> None:
     if state:
         vector.setArray(state["array"])
+
+
+def _shard_of_vector(vector: Any) -> Shard | None:
+    """Return the place of a vector of all ranks. The numbers of a mesh follow its partition, so it has none there."""
+    from mpi4py import MPI
+
+    ranks = MPI.COMM_WORLD.size
+    if not vector or vector.getType() in (None, "nest") or vector.getComm().getSize() != ranks:
+        return None
+    if not (grid := vector.getDM()):
+        shape, places = [vector.getSize()], [vector.getOwnershipRange()]
+    elif grid.getType() == "da":  # the first index varies fastest
+        shape, places = [*reversed(grid.getSizes()), grid.getDof()], [*reversed(grid.getRanges()), (0, grid.getDof())]
+    else:
+        return None
+    if math.prod(shape) != vector.getSize() or (not grid and _has_mapping(vector)):
+        return None
+    return Shard(vector, tuple(shape), [[(start, stop, 1)] for start, stop in places], [(0, ranks, 1)])
+
+
+def _has_mapping(vector: Any) -> bool:
+    with suppress(RuntimeError):  # what PETSc raises if there is none
+        return bool(vector.getLGMap())
+    return False
 
 
 def _save_matrix(matrix: Any) -> dict[str, Any]:
@@ -53,6 +80,7 @@ def _restore_stepper(stepper: Any, state: dict[str, Any]) -> None:
 
 
 register("petsc4py.PETSc.Vec", save=_save_vector, restore=_restore_vector, steps_only=True)
+declare_shard("petsc4py.PETSc.Vec", _shard_of_vector)
 register("petsc4py.PETSc.Mat", save=_save_matrix, restore=_restore_matrix, steps_only=True)
 register("petsc4py.PETSc.TS", save=_save_stepper, restore=_restore_stepper, steps_only=True)
 for _name in ("Object", "Comm", "Options"):

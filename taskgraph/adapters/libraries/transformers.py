@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from taskgraph.adapters import declare, instances_of, require, wrap, wrapped
+from taskgraph.adapters import declare, declare_layout, instances_of, require, wrap, wrapped
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 
@@ -46,7 +46,7 @@ class _Training:
         self._is_behind = self._is_fresh = self._has_ended = False
 
     def _restore(self, loader: Any) -> None:
-        from taskgraph.adapters.libraries._replay import Epoch, watched_data
+        from taskgraph.adapters.libraries._replay import Epoch, batching_of_all, watched_data
 
         trainer = self._trainer
         for one in (loader, *(getattr(trainer, name, None) for name in _MADE_AGAIN)):
@@ -55,6 +55,7 @@ class _Training:
         for one in instances_of(type(trainer.accelerator.gradient_state)):  # the loader enters itself there again
             scratch(one)
         self._epoch = Epoch([loader])
+        self._batching = batching_of_all([loader], trainer.args.gradient_accumulation_steps)
         marker = self._steps(
             None,
             epoch=vars(self._epoch),
@@ -64,6 +65,7 @@ class _Training:
         )
         self._marker = self._ending.enter_context(marker)
         step = next(marker, None)
+        self._epoch.carry_over(marker, self._batching)
         self._has_ended, self._is_fresh, self._is_behind = step is None, step == 0, True
 
     def run_epoch(self, plain: Callable[..., None], **call: Any) -> None:
@@ -101,7 +103,7 @@ class _Training:
             self._epoch.replay(lambda: None, lambda: [next(batches, None) for _ in range(count)])
         else:
             next(self._marker)
-        self._epoch.fetch()
+        self._epoch.fetch(self._batching)
         return plain(batches, *arguments)
 
     def finalize(self, plain: Callable[..., Any], *arguments: Any) -> Any:
@@ -131,6 +133,19 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
     wrap(trainer, "train", train)
 
 
+def _layout(trainer: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield what another number of ranks gets of a trainer. It logs the mean of the losses, and the sum of the work."""
+    yield trainer, "same"
+    yield "epoch", "own"
+    yield (trainer, "_tr_loss"), lambda losses: sum(one.to(losses[0].device) for one in losses) / len(losses)
+    yield (trainer, "current_flos"), "sum"
+    yield trainer.state.log_history, "rank 0"
+    for callback in trainer.callback_handler.callbacks:
+        if type(callback).__module__.startswith("transformers."):
+            yield callback, "own"
+
+
+declare_layout("transformers.trainer.Trainer", _layout)
 register(_Arguments, save=_Arguments.save, restore=_Arguments.restore)
 register("transformers.trainer.Trainer", protect=_protect)
 # A look into one of these imports hundreds of modules.

@@ -63,12 +63,29 @@ class Aftermath:
             None can, and the device of such a host is broken.
         """
         for name, failure in broken_hosts(attempts).items():
-            for host in [host for host in last.plan.ranks_of if _is(name, host)]:
+            for host in [host for host in last.plan.ranks_of if _is(name, host) and host not in self._launch.left_out]:
                 self.broken += [host] * failure.is_of_device
                 if not (why := self._why_needed(host, last)):
                     self._launch.left_out.add(host)
                 elif failure.is_of_device:
                     raise LacksHosts(f"the device of {host} stays broken, and {why}")
+
+    def fewer_ranks(self, last: Running, ranks: int) -> int | None:
+        """Return with how many of its ranks a job goes on from a checkpoint, since it lacks hosts. None: it ends."""
+        launch = self._launch
+        if launch.min_ranks is None or any(map(is_this_machine, self.broken)):
+            return None
+        launch.left_out.update(self.broken)
+        room = sum(launch.room(launch.hosts_now(())).values())
+        if room >= ranks:
+            return None
+        if room < launch.min_ranks:
+            self._say(f"the hosts that are left have devices for {room} of the {launch.min_ranks} ranks of --min-ranks")
+            return None
+        if last.attempt.next().has_state and self.save(last) is None:
+            self._say("--min-ranks needs a checkpoint to go on from, and there is none: give the job --checkpoint")
+            return None
+        return room
 
     def _why_needed(self, host: str, last: Running) -> str:
         room = self._launch.room(self._launch.hosts_now(()))

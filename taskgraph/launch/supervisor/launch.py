@@ -69,6 +69,8 @@ class Launch:
         Whether ``srun`` starts the ranks, in place of the launcher of the MPI.
     relaunches
         The maximum number of relaunches, which torchrun tells its workers.
+    min_ranks
+        The least number of ranks with which a program that needs devices may go on. None: it needs all.
     left_out, has_devices
         What the attempts so far have shown: the hosts to do without, and whether the ranks need a device each.
     """
@@ -83,6 +85,7 @@ class Launch:
     ulfm: bool | None = None
     uses_srun: bool = False
     relaunches: int = 0
+    min_ranks: int | None = None
     left_out: set[str] = field(default_factory=set)
     has_devices: bool = False
 

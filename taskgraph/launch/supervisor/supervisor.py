@@ -113,7 +113,12 @@ class Supervisor:
                 try:
                     outcome = self._try(attempt)
                 except LacksHosts as error:
-                    return self._give_up(GiveUp(1, str(error)), is_of_hardware=True)
+                    fewer = self._running and self._aftermath.fewer_ranks(self._running, attempt.first_ranks)
+                    if not fewer:
+                        return self._give_up(GiveUp(1, str(error)), is_of_hardware=True)
+                    self._say(f"{error}. By --min-ranks it goes on with {fewer} of its {attempt.first_ranks} ranks")
+                    attempt = replace(attempt, first_ranks=fewer)
+                    continue
                 if isinstance(outcome, Done):
                     self._wait_for_keepers(attempt)
                     self.was_stopped_by_user = STOPPED_BY_USER in outcome.why

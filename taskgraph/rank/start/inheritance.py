@@ -110,6 +110,14 @@ def remove_cancelled(host: Host, attempt: SupervisedAttempt) -> None:
             remove(directory)
 
 
+def remove_of_other_ranks(host: Host, attempt: SupervisedAttempt, ranks: int) -> None:
+    """Remove the snapshots of a program with `taskgraph.steps` that had more ranks. They are in a checkpoint."""
+    for directory, spec in directories(shared_memory(), attempt.supervisor_id):
+        if spec.host == host and spec.placement == "steps" and spec.job_ranks != ranks:
+            end_all(directory)
+            remove(directory)
+
+
 def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> InheritedSnapshots | None:
     """Take over the snapshots that earlier attempts of a run left on this host. Return None if there are none.
 

@@ -24,7 +24,7 @@ from taskgraph.protocol.etcd_keys import host_of
 from taskgraph.protocol.placement import Layout, Placed, assign, workers_among
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.rank.start.etcd import own_etcd
-from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled
+from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_other_ranks
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
@@ -115,6 +115,8 @@ def prepare_host(
         if site.rank != first:
             return None
         directory = HostDir.open(path)
+        if site.attempt is not None and site.attempt.number and config.other_ranks:
+            remove_of_other_ranks(site.host, site.attempt, len(site.hosts))
         found = None if site.attempt is None else inherit(directory, site.host, site.attempt)
         if not directory.slots.exists():
             SlotDir.create(directory.slots)
@@ -167,7 +169,7 @@ def _for_rescue(config: Config) -> dict[str, object]:
     if config.checkpoint is None or config.needs.recovers_in_place:
         return {}
     place = locate(config.checkpoint, os.environ)
-    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s"
+    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s", "placement", "other_ranks"
     url = place.path if place.is_local else config.checkpoint  # the program may have changed its directory
     return {name: getattr(config, name) for name in names} | {"checkpoint": url}
 

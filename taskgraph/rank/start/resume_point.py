@@ -28,7 +28,7 @@ from taskgraph.engine.site import HERE, ROOT, Site, from_all, together
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
-from taskgraph.protocol.checkpoints import Name
+from taskgraph.protocol.checkpoints import Manifest, Name, read_by, template_of
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
@@ -128,7 +128,8 @@ def find_resume_point(
     for manifest in manifests:
         decision = together(communicator, partial(decide, manifest.name))
         if decision.checkpoint is not None and store is not None:
-            verify = partial(verified, store, manifest, layout.primaries_of(site.rank), site.rank == ROOT)
+            files = _files_read(manifest, layout.primaries_of(site.rank), config)
+            verify = partial(verified, store, manifest, files, site.rank == ROOT)
             answers = from_all(communicator, together(communicator, verify))
             problem = next((answer for answer in answers if isinstance(answer, str)), None)
             if problem is not None:
@@ -163,7 +164,7 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
         found = candidates(store, config)
         manifests, useless = found.manifests, dict[Name, str]()
         for manifest in manifests:
-            committed_called = verified(store, manifest, tuple(range(config.num_tasks)), True)
+            committed_called = verified(store, manifest, _files_read(manifest, range(config.num_tasks), config), True)
             if isinstance(committed_called, str):
                 useless[manifest.name] = committed_called
                 pass_over(store, manifest.name, committed_called)
@@ -189,8 +190,14 @@ def compare_with_checkpoint(
     manifest = None if resumes is None else ask(store, partial(store.manifest, name))
     if resumes is None or manifest is None:
         return lambda conclude: None
-    summaries = {task: read_summary(store, manifest, task) for task in tasks}
+    if definition.hooks.other_ranks is not None and manifest.num_tasks != definition.config.num_tasks:
+        definition.hooks.other_ranks(manifest)
+    summaries = {task: read_summary(store, manifest, template_of(task, manifest.num_tasks)) for task in tasks}
     return partial(resumes, {task: one for task, one in summaries.items() if one is not None})
+
+
+def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:
+    return tuple(file for task in tasks for file in read_by(task, manifest.num_tasks, config.num_tasks))
 
 
 def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:

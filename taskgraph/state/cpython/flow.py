@@ -33,7 +33,12 @@ def live_after(code: CodeType, offset: int) -> frozenset[str]:
     offset
         The offset of the current instruction, `frame.f_lasti`.
     """
-    instructions, follow = _flow(code)
+    return _live_after(code, offset, *_flow(code))
+
+
+def _live_after(
+    code: CodeType, offset: int, instructions: list[dis.Instruction], follow: list[set[int]]
+) -> frozenset[str]:
     if _sees_all(instructions):
         own = code.co_varnames + code.co_cellvars + code.co_freevars
         return frozenset(own if code.co_flags & inspect.CO_OPTIMIZED else code.co_names)
@@ -48,6 +53,21 @@ def live_after(code: CodeType, offset: int) -> frozenset[str]:
                 live[at], changed = found, True
     here = max(at for at, instruction in enumerate(instructions) if instruction.offset <= offset)
     return frozenset().union(*(live[other] for other in follow[here]))
+
+
+def set_by_next_step(code: CodeType, head: int) -> frozenset[str]:
+    """Return the variables that are read before they are assigned only after an exception, or a loop without steps."""
+    instructions, follow = _flow(code)
+    follow = [{at for at in some if instructions[at].opname != "PUSH_EXC_INFO"} for some in follow]
+    for at, instruction in enumerate(instructions):
+        if instruction.opname == "FOR_ITER":
+            entry = max(before for before in range(at) if instructions[before].opname != "EXTENDED_ARG")
+            follow[entry] = follow[entry] - {entry + 1} | {at + 1}
+    here = max(at for at, one in enumerate(instructions) if one.offset <= head)
+    if instructions[here].opname != "FOR_ITER":
+        return frozenset()
+    body = instructions[here + 1]
+    return live_after(code, head) - _live_after(code, body.offset, instructions, follow) - _accesses(body)[0]
 
 
 def _sees_all(instructions: list[dis.Instruction]) -> bool:

@@ -12,6 +12,7 @@ from taskgraph.adapters import (
     Kind,
     Numbers,
     declare,
+    declare_layout,
     declare_package,
     reduce_by_attributes,
     register_generators,
@@ -23,6 +24,7 @@ from taskgraph.adapters.libraries.torch.distributed import (
     DistributedTensor,
     FullySharded,
     Replicated,
+    layout_of_replicated,
     reduce_distributed,
 )
 from taskgraph.adapters.libraries.torch.tensors import (
@@ -34,7 +36,7 @@ from taskgraph.adapters.libraries.torch.tensors import (
     state_of_module,
     torch,
 )
-from taskgraph.adapters.loaders import register_cursor
+from taskgraph.adapters.loaders import register_batching, register_cursor
 
 _MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta"), 2) | {"RMSprop": 1}
 """How many tensors an optimizer keeps for each parameter, apart from those that its options ask for."""
@@ -43,7 +45,7 @@ _MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta
 class _Generator(Kind):
     levels = 2
     has_attributes = False
-    has_hidden_state = True
+    has_hidden_state = is_generator = True
 
     def content(self, value: Any) -> Any:
         return value.get_state()
@@ -53,6 +55,9 @@ class _Generator(Kind):
 
     def hidden(self, value: Any) -> object:
         return value.get_state().numpy()
+
+    def seed(self, value: Any, seed: int) -> None:
+        value.manual_seed(seed >> 65)
 
 
 def _growth(optimizer: Any) -> int:
@@ -110,11 +115,19 @@ declare(
 )
 declare("torch.distributed.device_mesh.DeviceMesh", handle=True)
 declare("torch.distributed._composable_state._State", handle=True)
+declare("torch.distributed.fsdp._fully_shard._fsdp_param.FSDPParam", handle=True)  # a closure of a hook has it
 declare("torch.distributed.fsdp._fully_shard._fsdp_param_group.FSDPParamGroup", handle=True)
 declare(lambda cls: cls is workers.Batches, kind=workers.BatchesKind(), reduce=workers.reduce_batches, steps_only=True)
 declare("torch.Stream", handle=True)
 declare("torch.Event", handle=True)
 declare(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), handle=True)
+
+declare_layout("torch.nn.parallel.DistributedDataParallel", layout_of_replicated)
+declare_layout("torch.distributed.fsdp.FSDPModule", lambda model: [(model, "same")])
+declare_layout("torch.optim.Optimizer", lambda optimizer: [(optimizer, "same")])
+declare_layout("torch.optim.lr_scheduler.LRScheduler", lambda schedule: [(schedule, "schedule")])
+declare_layout("torch.amp.GradScaler", lambda scaler: [(scaler, "same")])
+declare_layout("torch.utils.data.DistributedSampler", lambda sampler: [((sampler, "epoch"), "same")])
 
 declare_package("torch", restores_in_place=True)
 for _package in "torch._dynamo", "torch._inductor", "torch._functorch":
@@ -122,4 +135,5 @@ for _package in "torch._dynamo", "torch._inductor", "torch._functorch":
 register_generators("torch", accelerators.DefaultGenerators())
 register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, fault=accelerators.fault_in)
 register_cursor(cursor.cursor_for)
+register_batching(cursor.batching_of)
 replace_function("torch.utils.data.DataLoader._get_iterator", workers.with_batches)

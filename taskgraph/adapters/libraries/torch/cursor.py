@@ -11,7 +11,7 @@ import numpy as np
 from taskgraph.adapters import Kind, Parts, is_of_program
 from taskgraph.adapters.libraries.torch.tensors import size_of, torch
 from taskgraph.adapters.libraries.torch.workers import Batches, checksum_of_batch, say_reloading
-from taskgraph.adapters.loaders import SourceParts, innermost
+from taskgraph.adapters.loaders import Batching, SourceParts, innermost
 
 _MOST_BYTES = 16 << 20
 _DataLoader: Any = torch.utils.data.DataLoader
@@ -86,6 +86,20 @@ def _is_ordinary(one: Any) -> bool:
         methods: list[types.FunctionType] = [type(one).__iter__, one._get_iterator.__func__]
         return methods[1] is _DataLoader._get_iterator and not is_of_program(methods[0].__module__)
     return type(one) in (Batches, _InProcess)
+
+
+def batching_of(one: Any) -> Batching | None:
+    """Return how a loader, or its iterator, deals its samples to the ranks. None: it is something else."""
+    data = torch.utils.data
+    if not isinstance(one, _DataLoader | data.dataloader._BaseDataLoaderIter) or hasattr(one, "base_dataloader"):
+        return None
+    batches = (one.loader if isinstance(one, Batches) else one)._index_sampler
+    is_batched = getattr(type(batches), "__iter__", None) is data.BatchSampler.__iter__
+    sampler = batches.sampler if is_batched else batches
+    if getattr(type(sampler), "__iter__", None) is not data.DistributedSampler.__iter__:
+        return Batching()
+    samples = (batches.batch_size if is_batched else 1) * sampler.num_replicas
+    return Batching(samples, len(batches), len(sampler.dataset), f"seed {sampler.seed}" * bool(sampler.shuffle))
 
 
 def cursor_for(source: Iterable[Any]) -> LoaderCursor | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -25,6 +26,16 @@ class Replicated(Kind):
     def named_state(value: Any) -> dict[str, object]:
         """Return the state of the module."""
         return state_of_module(value.module)
+
+
+def layout_of_replicated(model: Any) -> Iterator[tuple[object, Any]]:
+    """Yield what another number of ranks gets of a model under `DistributedDataParallel`."""
+    yield model, "same"
+    for parameter in model.module.parameters():  # after `no_sync` each rank has gradients of its own
+        yield (parameter, "grad"), "mean"
+    for name, buffer in model.module.named_buffers() if getattr(model, "broadcast_buffers", True) else ():
+        if name not in model.parameters_to_ignore:
+            yield buffer, "rank 0"
 
 
 class FullySharded(Kind):
@@ -90,6 +101,12 @@ class DistributedTensor(TensorKind):
         value._local_tensor, *of_leaf = content
         if of_leaf and value.is_leaf:
             value.requires_grad, value.grad = of_leaf
+
+    def detached(self, content: Any) -> None:
+        """Return None: the local tensor has the numbers."""
+
+    def numbers(self, value: Any) -> None:
+        """Return None, for the same reason."""
 
     def shard(self, value: Any) -> Shard | None:
         """Return the place of the local tensor. One that is a term of a sum has none."""

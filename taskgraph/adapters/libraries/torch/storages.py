@@ -19,8 +19,11 @@ def is_without_shape(tensor: Any) -> bool:
 
 
 def is_without_data(tensor: Any) -> bool:
-    """Return whether a tensor has no data, or not yet."""
-    return is_without_shape(tensor) or bool(tensor.is_meta)
+    """Return whether a tensor has no data: not yet, or no longer. To read one whose storage was freed would crash."""
+    if is_without_shape(tensor) or tensor.is_meta:
+        return True
+    is_usual = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return is_usual and not tensor.is_nested and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
 
 
 def is_dense(tensor: Any) -> bool:

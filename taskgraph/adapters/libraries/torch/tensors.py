@@ -330,6 +330,28 @@ class TensorKind(Kind):
             value.requires_grad_(requires_grad)
             value.grad = gradient
 
+    def detached(self, content: Any) -> object:
+        """Return a tensor with the saved numbers and gradient."""
+        data, _, gradient, *on_a_device = content
+        if on_a_device and (saved := on_a_device[0].unwritten) is not None:
+            data = _tensor(saved, data.dtype, data.storage_offset(), data.shape, data.stride(), False)
+        if gradient is not None and gradient.shape == data.shape:
+            data.grad = gradient if gradient.device == data.device else gradient.to(data.device)
+        return data
+
+    def numbers(self, value: Any) -> NDArray[Any] | None:
+        """Return the numbers of a dense tensor."""
+        memory = self.memory(value.detach().cpu()) if is_dense(value) else None
+        return None if memory is None else memory.array
+
+    def set_numbers(self, value: Any, numbers: NDArray[Any]) -> None:
+        """Assign the numbers."""
+        data = torch.from_numpy(np.require(numbers, requirements=["C", "W"])).view(value.dtype)
+        if value.shape == data.shape:
+            value.data.copy_(data)
+        else:
+            value.data = data.to(value.device, copy=True)
+
     def hooks(self, value: Any) -> list[Hooks]:
         """Return the hooks."""
         return hooks_of(value)

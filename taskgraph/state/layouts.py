@@ -1,0 +1,131 @@
+"""How the program and its libraries say what a value means on another number of ranks."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+
+from taskgraph._native.objects import forget_all
+from taskgraph.errors import UsageError
+from taskgraph.state.adapter import libraries, of_class
+from taskgraph.state.kind import Kind, Shard
+
+WORDS = "sum", "rank 0", "own", "anew"
+CHOICES = 'tg.split(axis, ghosts=0), "sum", "rank 0", "own", "anew", or a function of the list of all old values'
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """What `split` returns."""
+
+    axis: int
+    ghosts: int
+
+    def __repr__(self) -> str:
+        return f"tg.split({self.axis}{f', ghosts={self.ghosts}' * bool(self.ghosts)})"
+
+
+Rule: TypeAlias = Split | Literal["sum", "rank 0", "own", "anew"] | Callable[[list[Any]], object]
+"""What the user may say of a value."""
+
+DeclaredRule: TypeAlias = Rule | Literal["same", "schedule", "mean"]
+"""What an adapter may say."""
+
+
+def split(axis: int = 0, *, ghosts: int = 0) -> Split:
+    """Say that the ranks have consecutive slabs of one array, in the order of their numbers.
+
+    This is a rule for ``other_ranks=`` of `steps`. A new rank gets a slab of the shape that its code before the loop
+    makes. If that makes none, the slabs are as equal as possible.
+
+    Parameters
+    ----------
+    axis
+        The axis along which the array is cut.
+    ghosts
+        How many layers a slab has of each neighbor. The outer layers of the first and the last slab stay.
+
+    Raises
+    ------
+    UsageError
+        An argument is no integer, or `ghosts` is negative.
+
+    Examples
+    --------
+    >>> for step in tg.steps(1000, other_ranks={"u": tg.split(0, ghosts=1)}):  # doctest: +SKIP
+    ...     exchange(u)
+    """
+    try:
+        rule = Split(operator.index(axis), operator.index(ghosts))
+    except TypeError:
+        raise UsageError(f"tg.split({axis!r}, ghosts={ghosts!r}): give two integers") from None
+    if rule.ghosts < 0:
+        raise UsageError(f"tg.split({axis!r}, ghosts={ghosts!r}): give the number of layers on each side, at least 0")
+    return rule
+
+
+def checked_rules(rules: Mapping[Any, Any]) -> dict[str, Rule]:
+    """Return the rules that the user has given as ``other_ranks=``. Raises UsageError."""
+    checked: dict[str, Rule] = {}
+    for path, given in rules.items():
+        if not isinstance(path, str):
+            raise UsageError(f"other_ranks= has a key of type {type(path).__name__}: give the name of the variable")
+        rule: Any = " ".join(given.lower().replace("_", " ").split()) if isinstance(given, str) else given
+        if rule is split:
+            raise UsageError(f"other_ranks={{{path!r}: tg.split}}: call it, as in tg.split(0)")
+        if not (isinstance(rule, Split) or callable(rule) or (isinstance(rule, str) and rule in WORDS)):
+            shown = "..." if given is ... else f"{given!r:.60}"
+            raise UsageError(f"other_ranks={{{path!r}: {shown}}} is no rule: write {CHOICES}")
+        checked[path] = rule
+    return checked
+
+
+def declare_layout(name: str, layout: Callable[[Any], Iterable[tuple[Any, DeclaredRule]]]) -> None:
+    """Say what a job on another number of ranks gets of the objects of a class.
+
+    Parameters
+    ----------
+    name
+        The full name of the class, which stands for its subclasses too.
+    layout
+        ``layout(obj)`` yields pairs of a value and its rule. A value is an object; or a tuple of an object or a
+        dictionary and the name of its attribute or item; or the name under which ``protect=`` has added state to a
+        `Marker`. A rule is one of those that the user may give, or ``"same"``:
+        all that the value leads to is replicated, if the old ranks agree on it. ``"schedule"`` is the same for an
+        object that counts steps, and is named if the global batch changes. ``"mean"`` is the same for a tensor, and
+        gives each rank the mean if they do not agree. ``"own"`` counts only for what the loop has changed.
+    """
+    libraries.layouts[name] = layout
+    forget_all()
+
+
+def declare_shard(name: str, shard: Callable[[Any], Shard | None]) -> None:
+    """Say which part of a distributed array the objects of a class have.
+
+    Parameters
+    ----------
+    name
+        The full name of the class, which stands for its subclasses too.
+    shard
+        ``shard(obj)`` returns its place in the whole, or None. `Shard.local` is an array, a tensor, or the object
+        itself if ``save=`` returns its numbers as an array, or as a dictionary with one array.
+    """
+    libraries.shards[name] = shard
+    forget_all()
+
+
+_layouts_of, _shards_of = of_class(libraries.layouts), of_class(libraries.shards)
+
+
+def layout_of(value: object) -> list[tuple[Any, DeclaredRule]]:
+    """Return what adapters have declared of an object."""
+    return [pair for layout in _layouts_of(type(value)) for pair in layout(value)]
+
+
+def shard_of(value: object, kind: Kind | None) -> Shard | None:
+    """Return which part of a distributed array an object has, or None."""
+    for shard in _shards_of(type(value)):
+        return shard(value)  # type: ignore[no-any-return]
+    return None if kind is None else kind.shard(value)

@@ -1,0 +1,178 @@
+"""Make the values that have a rule, from the pieces that the new ranks have read of the old ones."""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.state.layouts import Rule, Split, shard_of
+from taskgraph.state.walk import Unkeepable
+from taskgraph.steps_loop.meetings import Meetings
+from taskgraph.steps_loop.other_ranks import slabs
+from taskgraph.steps_loop.other_ranks.claims import Claims, plain_name
+from taskgraph.steps_loop.other_ranks.old_state import OldState
+from taskgraph.steps_loop.other_ranks.slabs import Region, Shape
+
+
+class _Route(NamedTuple):
+    """How one array is dealt anew.
+
+    Attributes
+    ----------
+    held, sent
+        The region of the piece of each old rank, and what it sends of that. None: another one has the same.
+    wanted
+        The region of each new rank.
+    """
+
+    held: Sequence[Region]
+    sent: Sequence[Region | None]
+    wanted: Sequence[Region]
+
+
+class Pieces:
+    """What this rank has read of old ranks, for the values with a rule.
+
+    Parameters
+    ----------
+    old, new
+        The numbers of ranks.
+    """
+
+    def __init__(self, meetings: Meetings, old: int, new: int) -> None:
+        self._meetings, self._old, self._new = meetings, old, new
+        self._numbers: dict[str, dict[int, NDArray[Any]]] = {}
+        self._regions: dict[str, dict[int, Region]] = {}
+        self._pickles: dict[str, dict[int, bytes]] = {}
+
+    def add(self, rank: int, old: OldState, claims: Claims) -> None:
+        """Copy what the rules need of an old rank. Raises Unkeepable."""
+        for path, rule in claims.rules.items():
+            entry = old.entries[path]
+            if isinstance(rule, tuple):
+                shard = shard_of(entry.slot.value, entry.kind)
+                assert shard is not None
+                self._add_numbers(rank, path, old.numbers(shard.local), slabs.shape_of(rule))
+                self._regions.setdefault(path, {})[rank] = rule
+            elif isinstance(rule, Split):
+                if not _is_as_made(path, old, claims):
+                    self._add_numbers(rank, path, old.numbers(entry.slot.value), None)
+            elif callable(rule) or rule == "sum" or (rule == "rank 0" and rank == 0):
+                self._pickles.setdefault(path, {})[rank] = old.pickled(path, claims.within(path))
+
+    def _add_numbers(self, rank: int, path: str, numbers: NDArray[Any] | None, shape: Shape | None) -> None:
+        if numbers is None or (shape is not None and numbers.size != math.prod(shape)):
+            raise Unkeepable(
+                plain_name(path),
+                "no array or tensor that can be split, or a view of a part of one. Give the rule to the array that "
+                "owns the memory, or give a function of the list of all old values",
+            )
+        self._numbers.setdefault(path, {})[rank] = numbers if shape is None else numbers.reshape(shape)
+
+    # ---- whole values ----
+
+    def gather(self) -> dict[str, list[bytes | None]]:
+        """Return the pickle of each old rank for the values that are not split. All ranks call this."""
+        found: dict[str, list[bytes | None]] = {}
+        for some in self._meetings.allgather(self._pickles):
+            for path, pickles in some.items():
+                for rank, pickled in pickles.items():
+                    found.setdefault(path, [None] * self._old)[rank] = pickled
+        return found
+
+    # ---- arrays ----
+
+    def deal(self, splits: Mapping[str, Split], wanted: Mapping[str, Region | Shape | None]) -> dict[str, NDArray[Any]]:
+        """Return the part of this rank of each distributed array. All ranks call this.
+
+        Parameters
+        ----------
+        wanted
+            For a shard its region. For one of `splits` the shape that this rank has made, or None.
+
+        Raises
+        ------
+        Unkeepable
+            The parts of the old ranks do not make up those of the new ones.
+        """
+        shapes = {path: {rank: one.shape for rank, one in some.items()} for path, some in self._numbers.items()}
+        told = self._meetings.allgather((shapes | self._regions, wanted))
+        routes = {}
+        for path in sorted({path for held, _ in told for path in held}):
+            held = {rank: one for some, _ in told for rank, one in some.get(path, {}).items()}
+            try:
+                routes[path] = self._route(splits.get(path), held, [some.get(path) for _, some in told])
+            except ValueError as error:
+                raise Unkeepable(plain_name(path), f"impossible to split anew: {error}") from None
+        received = self._meetings.alltoall([self._parts_for(rank, routes) for rank in range(self._new)])
+        self._numbers.clear()
+        return {path: self._joined(path, route, received) for path, route in routes.items()}
+
+    def _route(self, split: Split | None, held: Mapping[int, Any], wanted: list[Any]) -> _Route:
+        if len(held) < self._old:
+            raise ValueError("the checkpoint has it only of some ranks, since the others had none or left it as it was")
+        old = [held[rank] for rank in range(self._old)]
+        if split is None:
+            if any(one is None for one in wanted):
+                raise ValueError("it is no longer distributed")
+            return _Route(old, slabs.without_copies(old), wanted)
+        regions = slabs.slabs(old, split.axis, split.ghosts)
+        whole = slabs.whole_of(regions)
+        shapes = slabs.even_shapes(whole, self._new, split.axis, split.ghosts) if None in wanted else wanted
+        new = slabs.slabs(shapes, split.axis, split.ghosts)
+        if slabs.whole_of(new) != whole:
+            fitting = slabs.fitting_split(old, shapes)
+            raise ValueError(
+                f"by {split} the old slabs make up {whole}, and the new ones {slabs.whole_of(new)}. "
+                + (f"They fit with {Split(*fitting)}" if fitting else "Let the code before the loop make all cells")
+            )
+        return _Route(regions, slabs.without_ghosts(regions, split.axis, split.ghosts), new)
+
+    def _parts_for(self, rank: int, routes: Mapping[str, _Route]) -> dict[str, list[tuple[Region, NDArray[Any]]]]:
+        parts: dict[str, list[tuple[Region, NDArray[Any]]]] = {}
+        for path, route in routes.items():
+            for old, numbers in self._numbers.get(path, {}).items():
+                sent = route.sent[old]
+                shared = None if sent is None else slabs.common(sent, route.wanted[rank])
+                if shared is not None:
+                    parts.setdefault(path, []).append((shared, numbers[slabs.index_of(shared, route.held[old])]))
+                elif old == 0:  # an empty shard needs the type of the elements too
+                    parts.setdefault(path, []).append(((), np.empty(0, numbers.dtype)))
+        return parts
+
+    def _joined(self, path: str, route: _Route, received: Sequence[dict[str, Any]]) -> NDArray[Any]:
+        wanted = route.wanted[self._meetings.rank]
+        parts = [one for some in received for one in some.pop(path, ())]
+        joined = np.empty(slabs.shape_of(wanted), parts[0][1].dtype)
+        if sum(numbers.size for _, numbers in parts) != joined.size:
+            raise Unkeepable(plain_name(path), "impossible to split anew: the old shards do not make up the new ones")
+        for region, numbers in parts:
+            if numbers.size:
+                joined[slabs.index_of(region, wanted)] = numbers
+        return joined
+
+
+def _is_as_made(path: str, old: OldState, claims: Claims) -> bool:
+    """Return whether a value is one that the loop has not changed, and that the checkpoint does not have."""
+    origins = [old.paths.get(id(one.slot.value)) for one in claims.within(path).values()]
+    return all(origin is not None and origin not in old.stored for origin in origins)
+
+
+def combined(rule: Rule, values: list[Any], rank: int) -> object:
+    """Return what a rank gets by a rule, given the values of the old ranks. It is None for one that had none."""
+    if callable(rule):
+        return rule(values)
+    if rule == "rank 0":
+        return values[0]
+    total = functools.reduce(operator.add, [one for one in values if one is not None])
+    if rank == 0:
+        return total
+    if isinstance(total, np.ndarray):  # a product would keep what is not finite
+        return np.zeros_like(total)
+    return type(total)() if isinstance(total, Mapping | int | float | complex) else total * 0

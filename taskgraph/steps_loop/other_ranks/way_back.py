@@ -1,0 +1,157 @@
+"""The way of a program to its saved step, if another number of ranks has written the checkpoint."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from taskgraph.checkpoints.candidates import ask
+from taskgraph.checkpoints.file import WAITING
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.config import Config
+from taskgraph.errors import CheckpointError, UsageError
+from taskgraph.notices import say
+from taskgraph.protocol.checkpoints import Name, template_of
+from taskgraph.resume.edits import Start
+from taskgraph.resume.marks import Mark
+from taskgraph.resume.position import Batching, carried_over, least_batching
+from taskgraph.resume.provenance import Edit
+from taskgraph.resume.task_state import read_state
+from taskgraph.state.layouts import Rule
+from taskgraph.steps_loop.items import Items
+from taskgraph.steps_loop.meetings import Meetings
+from taskgraph.steps_loop.other_ranks.conversion import Conversion
+from taskgraph.steps_loop.other_ranks.report import ConversionReport
+from taskgraph.steps_loop.other_ranks.table import Drawn
+from taskgraph.steps_loop.variables import Variables
+from taskgraph.tasks.on_commit import make_saved_calls
+
+
+class OtherRanks:
+    """Converts each loop on the way. All ranks make the same calls.
+
+    Parameters
+    ----------
+    config
+        The options of the job, with a place of checkpoints that does not depend on the working directory.
+    rules
+        Those of the user.
+
+    Raises
+    ------
+    CheckpointError
+        The checkpoint cannot be read.
+    UsageError
+        It may be that of another case.
+    """
+
+    def __init__(self, config: Config, edit: Edit, meetings: Meetings, rules: Mapping[str, Rule]) -> None:
+        assert config.checkpoint is not None
+        assert edit.of_other_ranks is not None
+        self._store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
+        name = Name(*edit.of_other_ranks)
+        if (manifest := ask(self._store, lambda: self._store.manifest(name))) is None:
+            raise CheckpointError(f"{self._store.url} no longer has checkpoint {name}, which the job was resuming from")
+        self._manifest, self._edit, self._meetings, self._rules = manifest, edit, meetings, rules
+        self._old, self._new = manifest.num_tasks, config.num_tasks
+        self._report = ConversionReport(self._old, self._new)
+        self._positions: list[str] = []
+        self._batches: tuple[int, int] | None = None
+        self._arrived_at = math.inf
+        _refuse_other_case(edit)
+
+    def restore(self, state: Variables, mark: Mark, place: int, unread: Collection[str], drawn: Drawn) -> Mark:
+        """Restore a loop, given the mark of the template and how many loops come before it. Return the new mark."""
+        if Start.decode(mark.start).values is None:
+            raise UsageError(
+                f"the checkpoint has format 2, which only {self._old} ranks can resume from: do that, and stop again"
+            )
+
+        def mark_of(rank: int) -> Mark:
+            if rank == template_of(self._meetings.rank, self._old):
+                return mark
+            saved = read_state(self._store, self._manifest, rank)
+            saved = saved.at_end if self._edit.is_extended and saved.at_end is not None else saved
+            found = (*saved.marks, saved.next_step)[place]
+            assert found is not None
+            return found
+
+        conversion = Conversion(state, self._meetings, self._old, self._new, self._rules)
+        mark = conversion.run(mark_of, unread, drawn, self._report)
+        if mark.step is None:  # the code behind a loop that has ended would work with what it has got
+            self._refuse()
+        return mark
+
+    def with_position(self, mark: Mark, items: Items) -> Mark:
+        """Return the mark of a loop with the step at which its items go on."""
+        if mark.step is None:
+            return mark._replace(steps=items.length)
+        if (now := items.batching()) is None:
+            if None not in (mark.steps, items.length) and mark.steps != items.length:
+                self._positions.append(f"{mark.loop} has {items.length} steps, and had {mark.steps}")
+            return mark
+        recorded = Start.decode(mark.start).batching
+        then = least_batching(now, mark.steps, self._old) if recorded is None else Batching(*recorded)
+        step = self.carry(mark.step, then, now, is_exact=recorded is not None)
+        return mark._replace(step=step, steps=items.length, items=items.first_place(mark.items), last_item=0)
+
+    def carry(self, step: int, then: Batching | None, now: Batching, *, is_exact: bool = True) -> int:
+        """Return the step at which an epoch goes on. `say` tells the user."""
+        position = carried_over(step, then, now)
+        if position.why_again:
+            self._positions.append(f"the epoch begins again, since {position.why_again}")
+        elif step and is_exact:
+            count = f"{position.repeated or 'no'} sample{'s come' if position.repeated != 1 else ' comes'}"
+            self._positions.append(f"the epoch goes on with batch {position.step}: none is skipped, and {count} again")
+        elif step:
+            self._positions.append(f"the epoch goes on with batch {position.step}: some samples may come again")
+        if is_exact and then is not None and then.samples and now.samples and then.samples != now.samples:
+            self._batches = then.samples, now.samples
+        return position.step
+
+    def has_just_arrived(self, beats: int) -> bool:
+        """Return whether the process makes the saved step, given how many steps it has begun."""
+        return beats == self._arrived_at + 1
+
+    def arrive(self, beats: int) -> None:
+        """Say what has become of the values, at the saved step and before any file goes back. Raises UsageError."""
+        self._arrived_at = beats
+        self._refuse()
+        if self._meetings.rank == 0:
+            say(self._report.listing(self._rules))
+        self.say()
+
+    def _refuse(self) -> None:
+        if refusal := self._report.refusal(self._rules):
+            raise UsageError(refusal)
+
+    def say(self) -> None:
+        """Say where the epochs go on that have not been told of yet."""
+        if self._batches is not None:
+            schedules = " and ".join(self._report.schedules)
+            follows = f". The schedule of {schedules} counts steps, so it no longer fits the samples" * bool(schedules)
+            self._positions.append(f"the global batch is {self._batches[1]}, and was {self._batches[0]}{follows}")
+        for text in self._positions if self._meetings.rank == 0 else ():
+            say(text)
+        self._positions, self._batches = [], None
+
+    def make_calls(self) -> None:
+        """Make the calls of `taskgraph.on_commit` that ranks have left which are gone."""
+        for rank in range(self._meetings.rank + self._new, self._old, self._new):
+            make_saved_calls(*self._store.patiently(partial(self._calls_of, rank)))
+
+    def _calls_of(self, rank: int) -> tuple[bytes, int]:
+        with self._store.open_task(self._manifest, rank) as reader:
+            parts = reader.head.parts
+            return bytes(reader.read(parts.index(WAITING))) if WAITING in parts else b"", reader.head.made
+
+
+def _refuse_other_case(edit: Edit) -> None:
+    """Raise `UsageError` if inputs differ. What they have changed cannot be told from what the ranks have."""
+    inputs = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
+    if inputs and not edit.is_forced:
+        raise UsageError(
+            f"the checkpoint is of another number of ranks, and perhaps of another case: {'; '.join(inputs)}. Give "
+            "this job another name=, or go on with the new values by resume='changed'"
+        )

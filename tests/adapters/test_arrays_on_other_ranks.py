@@ -1,0 +1,56 @@
+"""The distributed arrays of libraries are split anew without a rule."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import pytest
+
+from tests.scripts import run, write
+
+VECTORS = """
+    from petsc4py import PETSc
+
+    grid = PETSc.DMDA().create((7, 6), dof=2)
+    plain, on_grid = PETSc.Vec().createMPI(11), grid.createGlobalVec()
+    plain.setArray(np.arange(*plain.getOwnershipRange(), dtype=float))
+    (left, right), (low, high) = grid.getRanges()
+    on_grid.setArray(np.arange(84.0).reshape(6, 7, 2)[low:high, left:right].ravel())
+    for step in tg.steps(9, other_ranks=True):
+        stop_at(3, step)
+        for vector in plain, on_grid:
+            vector.setArray(np.cos(vector.getArray()) + vector.getArray())
+    natural = grid.createNaturalVec()
+    grid.globalToNatural(on_grid, natural)
+    say([np.concatenate(comm.allgather(one.getArray())).tolist() for one in (plain, natural)])
+"""
+PENCILS = """
+    from mpi4py_fft import DistArray
+
+    u = DistArray((2, 5, 6, 4), rank=1)
+    u[...] = np.arange(240.0).reshape(2, 5, 6, 4)[u.local_slice()]
+    v = u.copy()
+    for step in tg.steps(9, other_ranks=True):
+        stop_at(3, step)
+        u += np.cos(u)
+        v = v + u
+    whole = np.zeros((2, *u.global_shape))
+    whole[(0, *u.local_slice())], whole[(1, *u.local_slice())] = u, v
+    say(comm.allreduce(whole).round(12).tolist())
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("old", "new"), [(2, 3), (4, 2), (2, 1)])
+@pytest.mark.parametrize(
+    ("library", "source"), [("petsc4py", VECTORS), ("mpi4py_fft", PENCILS)], ids=["Vec", "DistArray"]
+)
+def test_each_rank_gets_its_part_of_the_whole(tmp_path, library, source, old, new):
+    if importlib.util.find_spec(library) is None:
+        pytest.skip(f"{library} is missing: make conda-test")
+    script = write(tmp_path, source)
+    expected = run(script, ranks=1, env={"PLAIN": ""}).stdout
+    assert run(script, ranks=old, checkpoint="saved", env={"JOB_STOPS": ""}).status == 75
+    done = run(script, ranks=new, checkpoint="saved")
+    assert (done.status, done.stdout) == (0, expected), done
+    assert "split anew" in done.stderr

@@ -1,0 +1,180 @@
+"""A script with `tg.steps` is stopped, and goes on with another number of ranks."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import taskgraph as tg
+from taskgraph.state.layouts import checked_rules
+from tests.scripts import files_in, run, write
+
+CHANGES = [(2, 3), (4, 2), (2, 1)]
+
+
+def stopped(script, ranks, **options):
+    done = run(script, ranks=ranks, checkpoint="saved", env={"JOB_STOPS": ""} | options.pop("env", {}), **options)
+    assert done.status == 75, done
+    return done
+
+
+def resumed(script, ranks, status=0, **options):
+    done = run(script, ranks=ranks, checkpoint="saved", **options)
+    assert done.status == status, done
+    return done
+
+
+HEAT = """
+    rank, size, n = comm.rank, comm.size, 26
+    rows = np.array_split(np.arange(n), size)[rank]
+    up, down = rank - 1 if rank else MPI.PROC_NULL, rank + 1 if rank + 1 < size else MPI.PROC_NULL
+    u = np.sin(np.arange(rows[0], rows[-1] + 3)[:, None] * np.arange(5.0))
+    new, inner = u.copy(), u[1:-1]
+    time_, history = 0.0, []
+    for step in tg.steps(30, other_ranks=RULES):
+        stop_at(STOP, step)
+        if step == 25 and "JOB_KILLS" in os.environ:
+            die_once(rank=0)
+        comm.Sendrecv(u[1], up, recvbuf=u[-1], source=down)
+        comm.Sendrecv(u[-2], down, recvbuf=u[0], source=up)
+        new[1:-1] = u[1:-1] + 0.2 * (u[2:] - 2 * u[1:-1] + u[:-2])
+        u, new = new, u
+        time_ += 0.2
+        peak = comm.reduce(np.abs(u[1:-1]).max(), MPI.MAX)
+        if rank == 0:
+            history.append({"step": step, "peak": peak})
+    say(np.concatenate(comm.allgather(u[1:-1])).tobytes().hex(), time_, history, np.shares_memory(inner, u))
+""".replace("STOP", "int(os.environ.get('JOB_STOPS') or 6)")
+SLABS = '{"u": tg.split(0, ghosts=1), "new": tg.split(0, ghosts=1)}'
+
+
+@pytest.fixture(scope="module")
+def heat(tmp_path_factory):
+    script = write(tmp_path_factory.mktemp("heat"), HEAT.replace("RULES", "None"))
+    return run(script, ranks=None, env={"PLAIN": ""}).stdout
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("old", "new"), CHANGES)
+def test_slabs_with_ghost_cells_need_the_line_of_the_refusal_and_end_with_the_same_bits(tmp_path, heat, old, new):
+    stopped(write(tmp_path, HEAT.replace("RULES", "None")), old)
+    refused = resumed(tmp_path / "script.py", new, 1, other_ranks=1)
+    (line,) = set(re.findall(r"other_ranks=(\{.*\})", refused.stderr))
+    assert eval(line) == eval(SLABS), refused
+    done = resumed(write(tmp_path, HEAT.replace("RULES", line)), new)
+    assert done.stdout == heat != "", done
+    assert "will not have the bits" in done.stderr
+    assert re.search("split anew: (u, new|new, u)\n", done.stderr), done
+    assert re.search("the same number on each rank.*time_ = 1\\.[0-9]+", done.stderr), done
+    assert "as saved, on rank 0: history" in done.stderr
+
+
+@pytest.mark.soak
+def test_the_number_changes_again_and_again_and_a_kill_follows(tmp_path, heat):
+    script = write(tmp_path, HEAT.replace("RULES", SLABS))
+    for ranks, step in (3, 4), (2, 9), (4, 14):
+        stopped(script, ranks, env={"JOB_STOPS": str(step)})
+    done = resumed(script, 3, env={"JOB_KILLS": ""})
+    assert done.stdout == heat, done
+    assert "goes on at step 25" in done.stderr
+
+
+@pytest.mark.soak
+def test_a_kill_before_the_first_boundary_converts_the_checkpoint_again(tmp_path, heat):
+    source = HEAT.replace("RULES", SLABS).replace("step == 25 and", "step > 6 and")
+    stopped(write(tmp_path, source), 2)
+    done = resumed(tmp_path / "script.py", 3, env={"JOB_KILLS": ""})
+    assert done.stdout == heat, done
+    assert done.stderr.count("will not have the bits") == 2, done
+
+
+PARTICLES = """
+    class Particle:
+        def __init__(self, number):
+            self.number, self.place = number, np.array([number, 0.5])
+
+    def dealt(olds):
+        return sorted((one for some in olds for one in some), key=lambda one: one.number)[comm.rank :: comm.size]
+
+    particles = [Particle(number) for number in range(comm.rank, 13, comm.size)]
+    rng, moves = np.random.default_rng(comm.rank), 0
+    log = open(f"log.{comm.rank}", "w")
+    for step in tg.steps(12, other_ranks=RULES):
+        stop_at(4, step)
+        for particle in particles:
+            particle.place += np.cos(particle.place)
+            moves += 1
+        particles = particles if step != 2 else [one for one in particles if one.number != 5]
+        print(step, rng.random(), file=log)
+        tg.on_commit(os.mkdir, f"call.{comm.rank}.{step}")
+    say(sorted((one.number, *one.place) for some in comm.allgather(particles) for one in some), comm.reduce(moves))
+""".replace("say(sorted", "moves = comm.reduce(moves)\n    say(sorted").replace("comm.reduce(moves))", "moves)")
+
+
+@pytest.mark.soak_except(1)
+@pytest.mark.parametrize(("old", "new"), CHANGES)
+def test_particles_in_lists_are_refused_before_a_file_is_touched_and_go_on_by_a_function(tmp_path, old, new):
+    plain = write(tmp_path / "plain", PARTICLES.replace("RULES", "None"))
+    expected = run(plain, ranks=None, env={"PLAIN": ""}).stdout
+    folder = tmp_path / "protected"
+    stopped(write(folder, PARTICLES.replace("RULES", "True")), old)
+    before = files_in(folder)
+    refused = resumed(folder / "script.py", new, 1)
+    assert "other_ranks={'moves': ..., 'particles': ...}" in refused.stderr, refused
+    done = resumed(write(folder, PARTICLES.replace("RULES", '{"particles": dealt, "moves": "sum"}')), new)
+    assert done.stdout == expected != "", done
+    first = int(re.search(r"goes on at step (\d+)", done.stderr)[1])
+    logs = [
+        [line.split() for line in (folder / f"log.{rank}").read_text().splitlines()] for rank in range(max(old, new))
+    ]
+    for rank, lines in enumerate(logs):
+        steps = range(first if rank >= old else 0, first if rank >= new else 12)
+        assert [int(step) for step, _ in lines] == [*steps], (rank, done)
+        assert rank >= old or (folder / f"log.{rank}").read_bytes().startswith(before[f"log.{rank}"])
+        assert sorted(int(one.name.rpartition(".")[2]) for one in folder.glob(f"call.{rank}.*")) == [*steps]
+    numbers = [number for lines in logs for _, number in lines]
+    assert len(set(numbers)) == len(numbers)
+    assert (folder / "log.0").read_bytes() == (plain.parent / "log.0").read_bytes()
+
+
+def test_without_the_option_the_command_refuses_before_the_program_runs(tmp_path):
+    script = write(
+        tmp_path, '\n    say("imports")\n    for step in tg.steps(9):\n        stop_at(2, step); time.sleep(0.1)'
+    )
+    stopped(script, None)
+    refused = resumed(script, 2, 1)
+    assert not refused.stdout
+    assert "TASKGRAPH_OTHER_RANKS=1" in refused.stderr
+
+
+@pytest.mark.soak
+def test_data_without_a_seed_is_judged_as_after_an_edit(tmp_path):
+    source = """
+        data, total = comm.bcast(np.random.rand(5)), 0.0
+        for step in tg.steps(8, other_ranks=True):
+            stop_at(2, step)
+            total += data[0]
+        say(np.isclose(total, 8 * data[0]))
+    """
+    stopped(write(tmp_path, source), 2)
+    assert "data: the same on all old ranks, different now" in resumed(tmp_path / "script.py", 3, 1).stderr
+    assert resumed(tmp_path / "script.py", 3, resume="keep").stdout == "True\n"
+
+
+@pytest.mark.parametrize(
+    ("rules", "said"),
+    [
+        ({"u": ...}, "{'u': ...} is no rule"),
+        ({"u": "mean"}, "tg.split"),
+        ({"u": tg.split}, "call it"),
+        ({3: "sum"}, "name"),
+    ],
+)
+def test_a_wrong_rule_is_named(rules, said):
+    with pytest.raises(tg.UsageError, match=re.escape(said)):
+        checked_rules(rules)
+
+
+def test_a_rule_may_be_spelled_as_people_do():
+    assert checked_rules({"best": "Rank_0", "n": " SUM"}) == {"best": "rank 0", "n": "sum"}
