@@ -47,6 +47,8 @@ POINT_S = 1.0
 WORK_PER_COST, WORK_PER_COST_WATCHED = 500, 50
 """The time between two records is at least so many times what one costs: this rank must not become a straggler."""
 _LAST_S = 5.0
+_RECOVERY_S = 0.05
+"""How long the record waits after a recovery, in seconds. Writing it holds the GIL, which the first epoch needs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +108,7 @@ class Recorder:
         self._watched_until = -math.inf
         self._news = threading.Event()
         self._is_urgent = False
+        self._calm_at = 0.0
         self._ends: deque[Callable[[], None]] = deque()
         self._is_closing = False
         self._live = open_live_place(sources.directory, site.attempt)
@@ -131,6 +134,7 @@ class Recorder:
         """Note that the job goes on after a failure or a move."""
         self._decision = decision
         self._events.extend([] if event is None else [event])
+        self._calm_at = time.monotonic() + _RECOVERY_S
         self.hurry()
 
     def hurry(self) -> None:
@@ -185,6 +189,9 @@ class Recorder:
         began = point_at = written_at = time.monotonic()
         cost_s, last_s, again_at = 0.0, 0.0, math.inf
         while not self._ends:
+            if (left_s := self._calm_at - time.monotonic()) > 0:
+                self._wait(left_s)
+                continue
             with suppress(TaskgraphError):  # the directory is gone, and the job is about to end
                 self._serve(self._live)
             now, is_urgent, self._is_urgent = time.monotonic(), self._is_urgent, False
