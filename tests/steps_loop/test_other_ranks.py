@@ -89,6 +89,22 @@ def test_a_kill_before_the_first_boundary_converts_the_checkpoint_again(tmp_path
     assert done.stderr.count("will not have the bits") == 2, done
 
 
+@pytest.mark.soak
+def test_a_large_slab_that_the_loop_has_not_reached_yet_stays_as_it_is_made(tmp_path):
+    source = """
+        cells = np.array_split(np.arange(600_000), comm.size)[comm.rank]
+        fields = [np.sqrt(cells), np.zeros(2 * len(cells)).reshape(-1, 2)]
+        for step in tg.steps(8, other_ranks={"fields[0]": tg.split(), "fields[1]": tg.split()}):
+            stop_at(2, step)
+            for field in fields:
+                field[cells < 250_000] += 1
+        say([np.concatenate(comm.allgather(field)).sum() for field in fields])
+    """
+    expected = run(write(tmp_path, source), ranks=None, env={"PLAIN": ""}).stdout
+    stopped(tmp_path / "script.py", 2)
+    assert resumed(tmp_path / "script.py", 3).stdout == expected != ""
+
+
 PARTICLES = """
     class Particle:
         def __init__(self, number):

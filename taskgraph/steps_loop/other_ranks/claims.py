@@ -122,8 +122,7 @@ class Claims:
         for path, entry in old.entries.items():
             if (shard := shard_of(entry.slot.value, entry.kind)) is None or self.ruling(path) is not None:
                 continue
-            origin = old.paths.get(id(shard.local))
-            if (origin is None or origin in old.stored) and (region := self._region(path, shard)) is not None:
+            if (region := self._region(path, shard)) is not None:
                 self._add(path, region)
                 self.aliases |= {other: path for other in self._names[id(shard.local)] if other != path}
 

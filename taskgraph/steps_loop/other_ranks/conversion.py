@@ -228,10 +228,11 @@ class Conversion:
         splits = {path: rule for path, rule in claims.rules.items() if isinstance(rule, Split)}
         entries = [(path, restored.get(path)) for path, rule in claims.rules.items() if isinstance(rule, tuple)]
         shards = {path: shard for path, one in entries if one and (shard := shard_of(one.slot.value, one.kind))}
-        wanted: dict[str, Any] = {path: slabs.region_of(shard.indices) for path, shard in shards.items()}
+        regions = {path: slabs.region_of(shard.indices) for path, shard in shards.items()}
         made = {path: one for path in splits if (one := self._made_array(path, restored)) is not None}
-        wanted |= {path: numbers.shape for path, (_, numbers) in made.items()}
-        for path, numbers in self._pieces.deal(splits, wanted).items():
+        own = {path: numbers for path, (_, numbers) in made.items()}
+        own |= {path: np.asarray(one.local) for path, one in shards.items() if isinstance(one.local, np.ndarray)}
+        for path, numbers in self._pieces.deal(splits, regions, own).items():
             if path in shards:
                 target = shards[path].local
             else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,6 +27,8 @@ class _Route(NamedTuple):
     ----------
     held, sent
         The region of the piece of each old rank, and what it sends of that. None: another one has the same.
+    unchanged
+        The old ranks whose piece the loop has not changed, and the checkpoint does not have.
     wanted
         The region of each new rank.
     """
@@ -34,6 +36,7 @@ class _Route(NamedTuple):
     held: Sequence[Region]
     sent: Sequence[Region | None]
     wanted: Sequence[Region]
+    unchanged: Collection[int] = ()
 
 
 class Pieces:
@@ -48,7 +51,7 @@ class Pieces:
     def __init__(self, meetings: Meetings, old: int, new: int) -> None:
         self._meetings, self._old, self._new = meetings, old, new
         self._numbers: dict[str, dict[int, NDArray[Any]]] = {}
-        self._regions: dict[str, dict[int, Region]] = {}
+        self._places: dict[str, dict[int, Region | Shape]] = {}
         self._pickles: dict[str, dict[int, bytes]] = {}
 
     def add(self, rank: int, old: OldState, claims: Claims) -> None:
@@ -58,15 +61,18 @@ class Pieces:
             if isinstance(rule, tuple):
                 shard = shard_of(entry.slot.value, entry.kind)
                 assert shard is not None
-                self._add_numbers(rank, path, old.numbers(shard.local), slabs.shape_of(rule))
-                self._regions.setdefault(path, {})[rank] = rule
+                if not old.lacks([shard.local]):
+                    self._add_numbers(rank, path, old.numbers(shard.local), slabs.shape_of(rule))
+                self._places.setdefault(path, {})[rank] = rule
             elif isinstance(rule, Split):
-                if not _is_as_made(path, old, claims):
-                    self._add_numbers(rank, path, old.numbers(entry.slot.value), None)
+                shape = slabs.shape_in(entry.form)
+                if not old.lacks(one.slot.value for one in claims.within(path).values()):
+                    shape = self._add_numbers(rank, path, old.numbers(entry.slot.value), None)
+                self._places.setdefault(path, {})[rank] = shape
             elif callable(rule) or rule == "sum" or (rule == "rank 0" and rank == 0):
                 self._pickles.setdefault(path, {})[rank] = old.pickled(path, claims.within(path))
 
-    def _add_numbers(self, rank: int, path: str, numbers: NDArray[Any] | None, shape: Shape | None) -> None:
+    def _add_numbers(self, rank: int, path: str, numbers: NDArray[Any] | None, shape: Shape | None) -> Shape:
         if numbers is None or (shape is not None and numbers.size != math.prod(shape)):
             raise Unkeepable(
                 plain_name(path),
@@ -74,6 +80,7 @@ class Pieces:
                 "owns the memory, or give a function of the list of all old values",
             )
         self._numbers.setdefault(path, {})[rank] = numbers if shape is None else numbers.reshape(shape)
+        return numbers.shape
 
     # ---- whole values ----
 
@@ -88,35 +95,41 @@ class Pieces:
 
     # ---- arrays ----
 
-    def deal(self, splits: Mapping[str, Split], wanted: Mapping[str, Region | Shape | None]) -> dict[str, NDArray[Any]]:
+    def deal(
+        self, splits: Mapping[str, Split], regions: Mapping[str, Region], made: Mapping[str, NDArray[Any]]
+    ) -> dict[str, NDArray[Any]]:
         """Return the part of this rank of each distributed array. All ranks call this.
 
         Parameters
         ----------
-        wanted
-            For a shard its region. For one of `splits` the shape that this rank has made, or None.
+        regions
+            What this rank has of the arrays that say how they are split.
+        made
+            The numbers that this rank has made. They give a slab its shape, and stay where the loop has changed none.
 
         Raises
         ------
         Unkeepable
             The parts of the old ranks do not make up those of the new ones.
         """
-        shapes = {path: {rank: one.shape for rank, one in some.items()} for path, some in self._numbers.items()}
-        told = self._meetings.allgather((shapes | self._regions, wanted))
+        wanted = {path: numbers.shape for path, numbers in made.items()} | dict(regions)
+        told = self._meetings.allgather((self._places, wanted, {path: [*some] for path, some in self._numbers.items()}))
         routes = {}
-        for path in sorted({path for held, _ in told for path in held}):
-            held = {rank: one for some, _ in told for rank, one in some.get(path, {}).items()}
+        for path in sorted({path for *_, stored in told for path in stored}):
+            held = {rank: one for some, *_ in told for rank, one in some.get(path, {}).items()}
+            unchanged = held.keys() - {rank for *_, stored in told for rank in stored.get(path, ())}
             try:
-                routes[path] = self._route(splits.get(path), held, [some.get(path) for _, some in told])
+                route = self._route(splits.get(path), held, [some.get(path) for _, some, _ in told])
+                routes[path] = route._replace(unchanged=unchanged)
             except ValueError as error:
                 raise Unkeepable(plain_name(path), f"impossible to split anew: {error}") from None
         received = self._meetings.alltoall([self._parts_for(rank, routes) for rank in range(self._new)])
         self._numbers.clear()
-        return {path: self._joined(path, route, received) for path, route in routes.items()}
+        return {path: self._joined(path, route, received, made.get(path)) for path, route in routes.items()}
 
     def _route(self, split: Split | None, held: Mapping[int, Any], wanted: list[Any]) -> _Route:
         if len(held) < self._old:
-            raise ValueError("the checkpoint has it only of some ranks, since the others had none or left it as it was")
+            raise ValueError("only some of the old ranks had it")
         old = [held[rank] for rank in range(self._old)]
         if split is None:
             if any(one is None for one in wanted):
@@ -142,26 +155,23 @@ class Pieces:
                 shared = None if sent is None else slabs.common(sent, route.wanted[rank])
                 if shared is not None:
                     parts.setdefault(path, []).append((shared, numbers[slabs.index_of(shared, route.held[old])]))
-                elif old == 0:  # an empty shard needs the type of the elements too
+                else:  # a rank that gets nothing needs the type of the elements too
                     parts.setdefault(path, []).append(((), np.empty(0, numbers.dtype)))
         return parts
 
-    def _joined(self, path: str, route: _Route, received: Sequence[dict[str, Any]]) -> NDArray[Any]:
+    def _joined(self, path: str, route: _Route, received: Sequence[dict[str, Any]], made: Any) -> NDArray[Any]:
         wanted = route.wanted[self._meetings.rank]
         parts = [one for some in received for one in some.pop(path, ())]
         joined = np.empty(slabs.shape_of(wanted), parts[0][1].dtype)
+        for sent in (route.sent[rank] for rank in route.unchanged if made is not None and made.size == joined.size):
+            if sent is not None and (region := slabs.common(sent, wanted)) is not None:
+                parts.append((region, made.reshape(joined.shape)[slabs.index_of(region, wanted)]))
         if sum(numbers.size for _, numbers in parts) != joined.size:
             raise Unkeepable(plain_name(path), "impossible to split anew: the old shards do not make up the new ones")
         for region, numbers in parts:
             if numbers.size:
                 joined[slabs.index_of(region, wanted)] = numbers
         return joined
-
-
-def _is_as_made(path: str, old: OldState, claims: Claims) -> bool:
-    """Return whether a value is one that the loop has not changed, and that the checkpoint does not have."""
-    origins = [old.paths.get(id(one.slot.value)) for one in claims.within(path).values()]
-    return all(origin is not None and origin not in old.stored for origin in origins)
 
 
 def combined(rule: Rule, values: list[Any], rank: int) -> object:

@@ -11,7 +11,7 @@ import copy
 import io
 import re
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from taskgraph.state.reopened import FILE_TO_WRITE
 from taskgraph.state.snapshot import SavedState, content_at
 from taskgraph.state.views import base_of
 from taskgraph.state.walk import Unkeepable
+from taskgraph.steps_loop.other_ranks.slabs import shape_in
 from taskgraph.steps_loop.variables import Variables
 
 _CONTAINERS = {"list": list, "dict": dict, "set": set}
@@ -181,6 +182,10 @@ class OldState:
         """Return the object that has the saved content of one in `entries`."""
         return self._detached.get(id(value), value)
 
+    def lacks(self, values: Iterable[object]) -> bool:
+        """Return whether the checkpoint has none of some objects, as of a large array that the loop has not changed."""
+        return all(id(one) in self.paths and self.paths[id(one)] not in self.stored for one in values)
+
     def numbers(self, value: Any) -> np.ndarray[Any, Any] | None:
         """Return a copy of the saved numbers of an array or a tensor. None: the checkpoint does not have them."""
         path, saved = self.paths.get(id(value)), self.stand_in(value)
@@ -195,7 +200,7 @@ class OldState:
         base = base_of(view) if isinstance(view, np.ndarray) else None
         if base is None or not (view.flags.c_contiguous and (view.size, view.dtype) == (base.size, base.dtype)):
             return None
-        shape = [int(one) for one in re.findall(r"\d+", self.began[path].form.rpartition("(")[2])]
+        shape = shape_in(self.began[path].form)
         saved = self._detached.get(id(base))
         return saved.reshape(shape) if isinstance(saved, np.ndarray) and saved.size == np.prod(shape) else None
 

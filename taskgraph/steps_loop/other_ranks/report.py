@@ -15,7 +15,7 @@ from taskgraph.state.kinds import BASE
 from taskgraph.state.layouts import CHOICES, Rule, Split
 from taskgraph.steps_loop.other_ranks import streams
 from taskgraph.steps_loop.other_ranks.claims import Claims, around, mean, plain_name, root_of
-from taskgraph.steps_loop.other_ranks.slabs import fitting_split
+from taskgraph.steps_loop.other_ranks.slabs import fitting_split, shape_in
 from taskgraph.steps_loop.other_ranks.table import Claim, Sort, ValueEvidence, ValueFate
 
 Shapes = Mapping[str, tuple[Sequence[str], Sequence[str]]]
@@ -112,7 +112,7 @@ class ConversionReport:
         """Return the rule that the shapes of an array prove, or else a gap for the user to fill."""
         if forms is None or not all(one.endswith(")") for some in forms for one in some):
             return "..."
-        old, new = ([tuple(map(int, re.findall(r"\d+", one.rpartition("(")[2]))) for one in some] for some in forms)
+        old, new = ([shape_in(one) for one in some] for some in forms)
         fitting = fitting_split(old, new) if set(old) != set(new) else None
         return "..." if fitting is None else repr(Split(*fitting))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
@@ -33,6 +34,11 @@ def _axis(ranges: Sequence[range]) -> Axis:
 def shape_of(region: Region) -> Shape:
     """Return the shape of an array with the elements of a region."""
     return tuple(map(len, region))
+
+
+def shape_in(form: str) -> Shape:
+    """Return the shape in the `taskgraph.state.entries.Entry.form` of an array."""
+    return tuple(map(int, re.findall(r"\d+", form.rpartition("(")[2])))
 
 
 def slabs(shapes: Sequence[Shape], axis: int, ghosts: int) -> list[Region]:
