@@ -176,6 +176,24 @@ class Server(Program):
             self.table[ins[0].get()] -= ins[1].get()
 
 
+class Uneven(Program):
+    """The work of the tasks falls from 16 ms to 1 ms. By hand a rank takes every second one."""
+
+    WORK_S = tuple(0.001 * (16 - task) for task in range(16))
+
+    def __init__(self, comm):
+        super().__init__(comm, len(self.WORK_S))
+
+    def by_hand(self, step):
+        for work_s in self.WORK_S[self.comm.rank :: 2]:
+            time.sleep(work_s)
+        self.comm.Barrier()
+
+    class Task(Timed):
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(lambda ins, outs: time.sleep(Uneven.WORK_S[self.id]))
+
+
 class Pipeline(Program):
     """Micro-batches pass forward through stages. By hand a rank has the same half of the stages as in the graph."""
 

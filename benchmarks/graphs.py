@@ -56,6 +56,9 @@ def rows_over_tcp(comm):
     pipeline = programs.Pipeline
     yield Row("pipeline_8", "a pipeline of 8 stages, 16 micro-batches", pipeline(comm, 8, 16, 0.004, 8), 5)
     yield Row("pipeline_2", "2 stages, 4 micro-batches of 1 MiB", pipeline(comm, 2, 4, 0.05, 1 << 20), 5)
+    uneven = programs.Uneven(comm)
+    yield Row("uneven_balanced", "16 uneven tasks, with balance=True", uneven, 80, {"balance": True})
+    yield Row("uneven_weighted", "... with weights", uneven, 12, {"weights": uneven.WORK_S})
 
 
 def mean_s(marks):
@@ -73,7 +76,6 @@ def by_hand(comm, row):
 
 
 def as_graph(row):
-
     job = tg.Job("bench", row.program.tasks, epochs=row.steps, progress="off", waiting="spin", **(row.options or {}))
     job.set_task_builder(row.program.build)
     if job.start():
