@@ -7,8 +7,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.libraries.test_programs import STOPPING, need
+from tests.libraries.test_programs import need
 from tests.training import CHANGES, goes_on, numbers_in, samples_in, train
+
+
+# Goes before a program: each step has a boundary, and the first run gets the signal of a time limit in step 7.
+STOPPING = """\
+import os, signal, time
+from taskgraph import trace
+from taskgraph.protocol import pacing
+from taskgraph.steps_loop import stride
+
+def stop(point, what):
+    if point == "step" and what[0] >= 7 and "JOB_STOPS" in os.environ:
+        if what[0] == 7:
+            os.kill(os.getpid(), signal.SIGUSR1)
+        time.sleep(0.7)
+
+trace.hook, stride.GROWTH, pacing.WORK_PER_COST = stop, 1, 0
+"""
 
 
 def text_of(library):

@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import time
 from contextlib import nullcontext
 
 import torch
@@ -39,8 +40,10 @@ def main(way):
     for epoch in tg.steps(3):
         sampler.set_epoch(epoch)
         for step, (numbers, inputs, targets) in tg.steps(enumerate(loader)):
-            if (rank, epoch, step) == (0, 1, 2) and "JOB_STOPS" in os.environ:
-                os.kill(os.getpid(), signal.SIGUSR1)
+            if (rank, epoch) == (0, 1) and step and "JOB_STOPS" in os.environ:
+                if step == 1:
+                    os.kill(os.getpid(), signal.SIGUSR1)
+                time.sleep(0.7)  # the ranks agree on the stop while they go on
             is_last = way != "accumulating" or step == 7
             with nullcontext() if is_last else model.no_sync():
                 loss = nn.functional.mse_loss(model(inputs), targets)

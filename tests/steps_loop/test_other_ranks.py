@@ -8,9 +8,20 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.state.layouts import checked_rules
-from tests.scripts import files_in, run, write
+from tests import scripts
+from tests.scripts import files_in, run
 
 CHANGES = [(2, 3), (4, 2), (2, 1)]
+# The ranks agree on a stop while they go on, so the steps that follow the signal are slow.
+SLOW_STOP = """
+    def stop_at(last, step, send=stop_at):
+        send(last, step)
+        time.sleep(0.5 * (step >= last and "JOB_STOPS" in os.environ))
+"""
+
+
+def write(folder, source):
+    return scripts.write(folder, SLOW_STOP + source)
 
 
 def stopped(script, ranks, **options):
@@ -66,14 +77,14 @@ def test_slabs_with_ghost_cells_need_the_line_of_the_refusal_and_end_with_the_sa
     assert done.stdout == heat != "", done
     assert "will not have the bits" in done.stderr
     assert re.search("split anew: (u, new|new, u)\n", done.stderr), done
-    assert re.search("the same number on each rank.*time_ = 1\\.[0-9]+", done.stderr), done
+    assert re.search("the same number on each rank.*time_ = [1-5]", done.stderr), done
     assert "as saved, on rank 0: history" in done.stderr
 
 
 @pytest.mark.soak
 def test_the_number_changes_again_and_again_and_a_kill_follows(tmp_path, heat):
     script = write(tmp_path, HEAT.replace("RULES", SLABS))
-    for ranks, step in (3, 4), (2, 9), (4, 14):
+    for ranks, step in (3, 2), (2, 9), (4, 16):
         stopped(script, ranks, env={"JOB_STOPS": str(step)})
     done = resumed(script, 3, env={"JOB_KILLS": ""})
     assert done.stdout == heat, done
@@ -82,7 +93,7 @@ def test_the_number_changes_again_and_again_and_a_kill_follows(tmp_path, heat):
 
 @pytest.mark.soak
 def test_a_kill_before_the_first_boundary_converts_the_checkpoint_again(tmp_path, heat):
-    source = HEAT.replace("RULES", SLABS).replace("step == 25 and", "step > 6 and")
+    source = HEAT.replace("RULES", SLABS).replace("step == 25 and", "step > 0 and")
     stopped(write(tmp_path, source), 2)
     done = resumed(tmp_path / "script.py", 3, env={"JOB_KILLS": ""})
     assert done.stdout == heat, done
@@ -155,9 +166,7 @@ def test_particles_in_lists_are_refused_before_a_file_is_touched_and_go_on_by_a_
 
 
 def test_without_the_option_the_command_refuses_before_the_program_runs(tmp_path):
-    script = write(
-        tmp_path, '\n    say("imports")\n    for step in tg.steps(9):\n        stop_at(2, step); time.sleep(0.1)'
-    )
+    script = write(tmp_path, '\n    say("imports")\n    for step in tg.steps(9):\n        stop_at(2, step)')
     stopped(script, None)
     refused = resumed(script, 2, 1)
     assert not refused.stdout
