@@ -10,7 +10,6 @@ import pytest
 from tests.libraries.test_programs import need
 from tests.training import CHANGES, goes_on, numbers_in, samples_in, train
 
-
 # Goes before a program: each step has a boundary, and the first run gets the signal of a time limit in step 7.
 STOPPING = """\
 import os, signal, time

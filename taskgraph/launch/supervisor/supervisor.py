@@ -126,7 +126,7 @@ class Supervisor:
                     is_unsaid = (is_failure and not self._attempts[-1].status) or self._ended_at is not None
                     if outcome.status and is_unsaid:  # the launcher may have lost the output
                         how = "stopped" if outcome.status == STOPPED_EARLY else "failed"
-                        self._say(f"the job has {how}: {outcome.why}")
+                        self._say(f"the job has {how}: {outcome.why or f'its status is {outcome.status}'}")
                     return outcome.status
                 if isinstance(outcome, GiveUp):
                     return self._give_up(outcome, is_of_hardware=self._attempts[-1].has_lost_device)

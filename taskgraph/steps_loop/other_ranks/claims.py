@@ -11,6 +11,7 @@ from typing import Any
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.entries import Entry
 from taskgraph.state.kind import Shard
+from taskgraph.state.kinds import BASE
 from taskgraph.state.layouts import DeclaredRule, Rule, layout_of, shard_of
 from taskgraph.steps_loop.other_ranks.old_state import OldState
 from taskgraph.steps_loop.other_ranks.slabs import Region, region_of, shape_of
@@ -94,7 +95,7 @@ class Claims:
             return None
         for outer in around(path):
             root = self.aliases.get(outer, outer)
-            if root in self.rules and not (outer != path and isinstance(self.rules[root], tuple)):
+            if root in self.rules and (path in (outer, outer + BASE) or not isinstance(self.rules[root], tuple)):
                 return root  # the gradient of a shard is a shard of its own
         return None
 

@@ -52,7 +52,7 @@ class ConversionReport:
     def __init__(self, old: int, new: int) -> None:
         self._old, self._new = old, new
         self._labels: dict[str, str] = {}
-        self._of_rules: dict[str, str] = {}
+        self._of_rules: dict[tuple[str, str], None] = {}
         self._texts: dict[str, str] = {}
         self._refused: dict[str, tuple[str, str]] = {}
         self._drawn: list[str] = []
@@ -71,7 +71,8 @@ class ConversionReport:
         self.schedules |= dict.fromkeys(map(plain_name, claims.schedules))
         self.used |= claims.used
         for path, rule in claims.rules.items():
-            self._of_rules[plain_name(path) if plain_name(path) in claims.used else _variable(path)] = _label(rule)
+            name = plain_name(path)
+            self._of_rules[name if name in claims.used else _part(path, rule), _label(rule)] = None
         data = (path for path, one in seen.items() if one.sort is Sort.DATA and path in entries)
         saved = {id(entries[path].slot.value) for path in data if fates[path] is ValueFate.SAVED}
         for path, fate in fates.items():
@@ -140,10 +141,11 @@ class ConversionReport:
     def listing(self, rules: Mapping[str, Rule]) -> str:
         """Return what the job has done with which value."""
         groups = collections.defaultdict[str, list[str]](list)
-        for name, label in self._of_rules.items():
+        for name, label in self._of_rules:
             groups[label].append(name)
+        ruled = {name for name, _ in self._of_rules}
         for name, label in self._labels.items():
-            if name in self._of_rules and label == _LABELS[ValueFate.AS_MADE]:
+            if name in ruled and label == _LABELS[ValueFate.AS_MADE]:
                 continue
             groups[label].append(self._texts.get(name, name))
         groups["named in other_ranks=, but not among the values of the loop"] += sorted(rules.keys() - self.used)
@@ -170,6 +172,14 @@ def _variable(path: str) -> str:
     """Return the variable that a value lies within. Of ``self`` and of a trainer the attribute counts too."""
     outer = list(around(plain_name(path)))
     return outer[min(int(outer[0] == "self" or bool(re.fullmatch(r"the \w+", outer[0]))), len(outer) - 1)]
+
+
+def _part(path: str, rule: object) -> str:
+    """Return a short name for a value to which an adapter has given a rule, such as the buffers of a model."""
+    variable = _variable(path)
+    if isinstance(rule, tuple) or variable == plain_name(path):
+        return variable
+    return f"the {re.findall(r'[.]_*([A-Za-z]+)', path)[-1]} of {variable}" if "." in path else variable
 
 
 def _label(rule: Any) -> str:
