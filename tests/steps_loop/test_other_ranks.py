@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 
 import pytest
 
@@ -21,7 +22,7 @@ SLOW_STOP = """
 
 
 def write(folder, source):
-    return scripts.write(folder, SLOW_STOP + source)
+    return scripts.write(folder, textwrap.dedent(SLOW_STOP) + textwrap.dedent(source))
 
 
 def stopped(script, ranks, **options):

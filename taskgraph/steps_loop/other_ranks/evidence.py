@@ -14,7 +14,7 @@ from taskgraph.resume.edits import text_of
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Entry, Shortcuts, entries_of, is_within_library
-from taskgraph.state.kinds import is_data
+from taskgraph.state.kinds import BASE, is_data
 from taskgraph.state.reopened import FILE_TO_WRITE
 from taskgraph.state.views import base_of
 from taskgraph.steps_loop.other_ranks.claims import Claims
@@ -99,7 +99,8 @@ def _sort_of(path: str, entry: Entry, old: OldState) -> Sort:
         return Sort.ITEM
     if isinstance(value, _CONTAINERS):  # a short list of numbers, as of neighbors, is not drawn
         return Sort.ITEM if text_of(entry) else Sort.CONTAINER
-    return Sort.DATA if is_data(value) else Sort.PLAIN
+    is_view = id(value) in old.paths and f"{path}{BASE}" in old.entries  # its base has the data
+    return Sort.DATA if is_data(value) and not is_view else Sort.PLAIN
 
 
 def _is_time(path: str, value: object, entries: Mapping[str, Entry]) -> bool:

@@ -83,7 +83,7 @@ class ConversionReport:
         for path, name in _owners(refused, seen).items():
             why = self._why(seen[path]), self._suggestion(shapes[path] if name == path.removesuffix(BASE) else None)
             self._refused.setdefault(plain_name(name), why)
-        self._drawn += [plain_name(path) for path, fate in fates.items() if fate is ValueFate.DRAWN]
+        self._drawn += [plain_name(path).removesuffix(BASE) for path, fate in fates.items() if fate is ValueFate.DRAWN]
 
     def _add_value(self, path: str, fate: ValueFate, seen: ValueEvidence, entry: Entry | None) -> None:
         if fate not in _LABELS or seen.sort is Sort.REFERENCE:
