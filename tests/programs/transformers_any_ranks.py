@@ -38,5 +38,5 @@ trainer = Noting(model, args, train_dataset=rows)
 tg.protect(trainer)  # added
 output = trainer.train()
 if trainer.is_world_process_zero():
-    numbers = [output.training_loss, *(one["loss"] for one in trainer.state.log_history if "loss" in one)]
+    numbers = [output.global_step, *(one["loss"] for one in trainer.state.log_history if "loss" in one)]
     print("\nRESULT", json.dumps(numbers + model.lm_head.weight.flatten().tolist()))
