@@ -65,6 +65,12 @@ def say(name, number):
     os.write(1, f"{name} {number}\n".encode())
 
 
+def options():
+    if KIND != "slabs":
+        return {}
+    return {"other_ranks": {f"state.fields[{at}]": tg.split() for at in range(10)} | {"ended": "own", "step": "own"}}
+
+
 def main(comm, steps):
     began = time.perf_counter()
     kinds = {"numpy": Arrays, "torch": Model, "objects": Objects, "slabs": Slabs}
@@ -72,8 +78,7 @@ def main(comm, steps):
     say("before", time.perf_counter() - began)
     comm.Barrier()
     began = ended = time.perf_counter()
-    rules = {"other_ranks": {f"state.fields[{at}]": tg.split() for at in range(10)}} if KIND == "slabs" else {}
-    for step in (steps or comm.steps)(STEPS, **rules):
+    for step in (steps or comm.steps)(STEPS, **options()):
         now = time.perf_counter()
         say("first" if step == 0 else "pause", now - ended)
         say(f"began{step}", time.time())

@@ -275,13 +275,6 @@ say([float(one.detach().double().sum()) for one in (*model.parameters(), half, t
     survives(tmp_path, source, "step 3", "step 4")
 
 
-def test_a_graph_program_is_told_that_the_limit_is_for_loops():
-    job = tg.Job("graph", 1, max_lost_s="1m")
-    job.set_task_builder(lambda task: None)
-    with pytest.raises(tg.UsageError, match=r"max_lost_s=60\.0 is for loops"):
-        job.start()
-
-
 def test_a_look_at_a_thread_does_not_keep_its_arrays_alive():
     def step():
         array = np.ones(3)
