@@ -167,7 +167,9 @@ class OldState:
     def roots(self) -> list[Slot]:
         """Return the variables."""
         variables = (one for one in self._saved.variables.items() if one[0] not in libraries.holdings)
-        return [*(Slot(*one) for one in variables), *self._beginning.state.enclosed()]
+        # An older checkpoint does not have the closures of libraries.
+        enclosed = (one for one in self._beginning.state.enclosed() if one.parent or one.path in self.began)
+        return [*(Slot(*one) for one in variables), *enclosed]
 
     def _as_saved(self, entry: Entry) -> Entry:
         """Correct the entry of an object that does not have the content of the old rank."""
