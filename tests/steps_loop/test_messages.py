@@ -45,7 +45,8 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
     name = f"seen{uuid.uuid4().hex[:8]}"
     with start(write(tmp_path, source), name=name, checkpoint="saved") as job:
         job.wait_for_line("^batch 5", LIMIT_S)
-        assert " of 1,000,000" in ask("top", "--once", name).partition("0 of 5, inner step ")[2]
+        views = (ask("top", "--once", name) for _ in range(20))  # the first record may be older than the inner loop
+        assert any(" of 1,000,000" in view.partition("0 of 5, inner step ")[2] for view in views)
         assert json.loads(ask("save", "--json", name))["bytes"] > 0
         (tmp_path / "kill").touch()
         job.wait_for_line("launching it again", LIMIT_S)
