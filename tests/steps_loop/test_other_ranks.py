@@ -142,7 +142,7 @@ PARTICLES = """
 
 @pytest.mark.soak_except(1)
 @pytest.mark.parametrize(("old", "new"), CHANGES)
-def test_particles_in_lists_are_refused_before_a_file_is_touched_and_go_on_by_a_function(tmp_path, old, new):
+def test_particles_in_lists_are_refused_and_go_on_by_a_function_with_whole_files(tmp_path, old, new):
     plain = write(tmp_path / "plain", PARTICLES.replace("RULES", "None"))
     expected = run(plain, ranks=None, env={"PLAIN": ""}).stdout
     folder = tmp_path / "protected"
