@@ -1,4 +1,4 @@
-# make demo   set up .venv, then kill a rank of a graph program, and one of a script with tg.steps
+# make demo   set up .venv, then kill a rank of each program of the README: the graph, and the script with tg.steps
 # make test   set up .venv, then pass the linters, the types and the quick tests; needs neither root nor PyTorch
 # make test-rest     the other tests: most MPI jobs, and those with PyTorch
 # make test-all      both of these
@@ -63,17 +63,17 @@ PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 build: $(VENV)/.compiled
 
 # Only Open MPI 5 survives the death of a rank. With another MPI, `taskgraph run` launches the job again.
-GRAPH_LAUNCHER = $(if $(shell PATH='$(PATH)' mpirun --version | grep 'Open MPI. [5-9]'),$(ULFM),taskgraph run -n 4)
-ULFM := mpirun --with-ft ulfm --oversubscribe --allow-run-as-root -n 4 python
+GRAPH_LAUNCHER = $(if $(shell PATH='$(PATH)' mpirun --version | grep 'Open MPI. [5-9]'),$(MPIRUN),taskgraph run -n 4)
+MPIRUN := mpirun --oversubscribe --allow-run-as-root -n 4 python
 
 demo: export OMP_NUM_THREADS := 1
 demo: export OMPI_MCA_mpi_yield_when_idle := 1
 demo: export TASKGRAPH_PROGRESS := off
-demo: build $(VENV)/.extra-examples
-	@printf '\n== A graph of 6 tasks factorizes a matrix, in one process and without a failure.\n'
-	python examples/factorize.py
-	@printf '\n== The same on 4 ranks, of which one is killed. The others take over, and the checksum is the same.\n'
-	TASKGRAPH_FAULTS='kill rank=2 epoch=100' $(GRAPH_LAUNCHER) examples/factorize.py
+demo: build
+	@printf '\n== A graph of 8 tasks fits a linear model, in one process and without a failure.\n'
+	python examples/descent.py
+	@printf '\n== The same on 4 ranks, of which one is killed. The others take over, and the result is the same.\n'
+	TASKGRAPH_FAULTS='kill rank=2 epoch=500' $(GRAPH_LAUNCHER) examples/descent.py
 	@printf '\n== An mpi4py script with tg.steps in place of range loses a rank in step 3900, and keeps its work.\n'
 	TASKGRAPH_FAULTS='kill rank=1 step=3900' taskgraph run -n 2 examples/steps/relax.py
 

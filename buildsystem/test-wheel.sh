@@ -8,8 +8,8 @@ home=$(realpath "$1")
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/relax.py"
-awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/ring.py"
+awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/descent.py"
+awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/relax.py"
 cat >"$work/lines.py" <<'END'
 import os
 from mpi4py import MPI
@@ -84,7 +84,7 @@ for version in $PYTHONS; do
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"
         survives relax.py step=3900 '4000 [0.982 1.962 2.944 3.925]'
-        survives ring.py epoch=500 3.46945716258  # it sends through the compiled transport
+        survives descent.py epoch=500 '[0.986635 1.964232 2.945103 3.932194]'  # it sends through the compiled transport
         survives lines.py step=150 'bytes: 200 of rank 1'
         rm -rf "$venv"
     done

@@ -51,7 +51,8 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, "train", "regression", "dropout"}
+    others = {"train", "regression", "dropout", "descent"}
+    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, *others}
 
 
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
@@ -143,7 +144,7 @@ def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
     found = blocks(ROOT / "README.md")
     (at,) = [at for at, block in enumerate(found) if block.language == "console" and f" {name}\n" in block.code]
     command, *lines = found[at].code.splitlines()
-    launcher = {"relax.py": "taskgraph run -n 2", "ring.py": "mpirun -n 4 python"}[name]
+    launcher = {"relax.py": "taskgraph run -n 2", "descent.py": "mpirun -n 4 python"}[name]
     fault = re.fullmatch(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher} {name}', command)[1]
     (directory / name).write_text(found[at - 1].code, encoding="utf-8")
     return directory / name, fault, [line for line in lines if not line.startswith("taskgraph: ")]
@@ -159,15 +160,18 @@ def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_show
     assert re.search("goes on at step [1-9]", done.stderr), done
 
 
-def test_the_demo_runs_the_script_of_the_readme(tmp_path):
-    script, _, _ = from_readme("relax.py", tmp_path)
-    shown, example = (ast.parse(path.read_text(encoding="utf-8")) for path in (script, EXAMPLES / "steps" / "relax.py"))
+@pytest.mark.parametrize("path", ["examples/descent.py", "examples/steps/relax.py"])
+def test_the_demo_and_the_test_of_wheels_run_a_program_of_the_readme(path, tmp_path):
+    script, _, printed = from_readme(Path(path).name, tmp_path)
+    shown, example = (ast.parse(file.read_text(encoding="utf-8")) for file in (script, ROOT / path))
     assert list(map(ast.dump, shown.body)) == list(map(ast.dump, example.body[1:]))
+    assert path in (ROOT / "Makefile").read_text(encoding="utf-8")
+    assert f"'{printed[-1]}'" in (ROOT / "buildsystem" / "test-wheel.sh").read_text(encoding="utf-8")
 
 
 @pytest.mark.essential
 def test_the_graph_of_the_readme_survives_its_kill_and_prints_what_the_readme_shows(mpirun, tmp_path):
-    script, fault, shown = from_readme("ring.py", tmp_path)
+    script, fault, shown = from_readme("descent.py", tmp_path)
     assert in_one_process(script).splitlines() == killed(mpirun, script, fault).stdout.splitlines() == shown
 
 
@@ -178,6 +182,6 @@ def test_the_demo_shows_both_kinds_of_recovery():
     command = ["make", "--assume-old=build", "demo"]
     done = subprocess.run(command, cwd=ROOT, env=plain, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr
-    undisturbed, recovered = re.findall(r"^factorize: .*", done.stdout, re.MULTILINE)
+    undisturbed, recovered = re.findall(r"^\[.*\]$", done.stdout, re.MULTILINE)
     assert recovered == undisturbed
     assert re.search("takes over.*goes on at step [1-9]", done.stderr, re.DOTALL), done.stderr

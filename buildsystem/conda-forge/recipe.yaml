@@ -60,6 +60,6 @@ tests:
       - taskgraph run -n 2 examples/regression.py
 
 about:
-  summary: Fault-tolerant SPMD task graphs in Python, over MPI and etcd
+  summary: Task graphs and existing MPI or PyTorch loops that survive dead processes, lost hosts and time limits
   license: Apache-2.0
   license_file: LICENSE
