@@ -21,6 +21,7 @@ from taskgraph.state.walk import Unkeepable, refuse
 from taskgraph.steps_loop.left_out import without_place
 
 _MOST_SEARCHED = 100_000
+_BEFORE_THE_LOOP = "Make it before the loop, where a resume makes it again"
 
 
 class Culprit(NamedTuple):
@@ -74,6 +75,8 @@ def causes_in(
             is_copied = owner is not None and not is_of_program(type(owner).__module__)
             has_no_place = is_copied or (has_begun and without_place({id(value): value}, entries, known) is not None)
             remedy = how_to_register(type(value), is_made_in_loop=has_begun or is_copied, has_place=not has_no_place)
+            if has_begun and (adapter := adapter_of(type(value))).is_given and adapter.kind is SCRATCH:
+                remedy = _BEFORE_THE_LOOP  # a handle, such as an open HDF5 file, has no state that save= could return
             found[type(value)] = Culprit(path, f"an object of class {full_name(type(value))} without a pickle", remedy)
     return list(found.values())
 

@@ -94,6 +94,22 @@ def test_hdf5_and_netcdf(tmp_path):
 
 @needs("h5py")
 @pytest.mark.soak
+def test_an_hdf5_file_that_a_step_leaves_open_is_named_with_the_remedy_that_works(tmp_path):
+    source = """
+        import h5py
+        file = None
+        for step in tg.steps(4):
+            file = file or h5py.File("a.h5", "w")
+            file[str(step)] = step
+    """
+    done = run(write(tmp_path, source), ranks=1)
+    assert "NOT PROTECTED: file is an object of class h5py" in done.stderr, done
+    assert "Make it before the loop" in done.stderr
+    assert "tg.register" not in done.stderr
+
+
+@needs("h5py")
+@pytest.mark.soak
 def test_a_parallel_hdf5_file(tmp_path):
     if not importlib.import_module("h5py").get_config().mpi:
         pytest.skip("needs h5py with MPI")
