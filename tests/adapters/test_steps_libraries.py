@@ -39,7 +39,8 @@ def test_an_example_survives_with_the_result_of_its_original(tmp_path, name, arg
     options = {"flags": flags, "env": {"TMPDIR": str(tmp_path)}}  # workers that are killed leave a directory
     plain = run(original, *arguments, cwd=tmp_path / "plain", **options)
     done = run(example, *arguments, cwd=tmp_path / "protected", faults=f"kill rank=1 step={step}", **options)
-    assert "goes on at step" in done.stderr, done
+    assert "goes on at " in done.stderr, done
+    assert "NOT PROTECTED" not in done.stderr, done
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert files_in(tmp_path / "protected") == files_in(tmp_path / "plain")
 

@@ -31,6 +31,7 @@ def test_distilgpt2_has_the_same_bits_after_a_kill_and_a_stop(tmp_path):
     stopped = train(checkpoint="saved", max_lost_s=1, faults="kill rank=1 step=2", stops=True)
     assert stopped.status == 75, stopped.stderr
     assert re.search("goes on at step [12]", stopped.stderr), stopped.stderr
+    assert "NOT PROTECTED" not in stopped.stderr, stopped.stderr
     assert tg.load_checkpoint(tmp_path / "saved")[0]["model.transformer.wte.weight"].shape == (50257, 768)
     done = train(checkpoint="saved")
     assert re.search("goes on at step [1-5]", done.stderr), done.stderr
