@@ -13,7 +13,7 @@ from taskgraph.cli.main import main
 from tests.released import samples
 from tests.released.interface import interface
 
-SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json"))
+SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json") if path.stem != "sharded")
 ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "outputs"), ("fa7803d", "variables")]
 OTHER_DEFAULTS = {"option protect_every = 1": "option protect_every = None"}
 """Defaults that have changed without changing the result of any program."""
@@ -46,6 +46,17 @@ def test_it_is_resumed_on_several_ranks_too(tmp_path, mpirun, release, program):
     path = tmp_path / f"{program}.py"
     done = mpirun.run(path, ranks=2, env=samples.ENVIRON, cwd=tmp_path, ulfm=True, timeout_s=samples.LIMIT_S)
     assert samples.Outcome.of(done.stdout) == right, done
+
+
+@pytest.mark.torch
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("ranks", [1, 2, 3])
+def test_ddp_and_fsdp2_go_on_from_two_ranks_of_a_release_with_any_number(tmp_path, ranks):
+    right = expected("fa7803d", "sharded")
+    samples.unpack("fa7803d", "sharded", tmp_path)
+    done = samples.run(tmp_path, "sharded", samples.with_torch(ranks), TASKGRAPH_OTHER_RANKS="1")
+    assert done.steps == right.steps
+    assert json.loads(done.result) == pytest.approx(json.loads(right.result), rel=1e-4)
 
 
 def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(tmp_path):

@@ -16,7 +16,9 @@ from typing import NamedTuple
 HERE = Path(__file__).resolve().parent
 LIMIT_S = 120
 _LAUNCHER = ("--with-ft", "ulfm", "--oversubscribe", "--allow-run-as-root", "-n", "2")
-_SUPERVISOR = (sys.executable, "-B", "-m", "taskgraph", "run", "-n", "1", "--relaunches", "0", "--")
+_SUPERVISOR = (sys.executable, "-B", "-m", "taskgraph", "run", "--relaunches", "0")
+WITH_RANKS = {"sharded": 2}
+"""These have a process group of PyTorch, and their samples are written by so many ranks."""
 WITH_JOURNAL = ("outputs",)
 """These run under ``taskgraph run``, which preloads the library that records what compiled code does to files."""
 
@@ -38,6 +40,7 @@ ENVIRON = {
     "TASKGRAPH_CHECKPOINT": "checkpoints",
     "TASKGRAPH_PROGRESS": "off",
     "PYTHONHASHSEED": "0",
+    "GLOO_SOCKET_IFNAME": "lo",
     "TORCHINDUCTOR_CACHE_DIR": "/proc/self/cwd",
 }
 
@@ -49,10 +52,17 @@ def prepare(directory: Path, program: str) -> str:
     return f"/proc/self/cwd/{program}.py"
 
 
+def with_torch(ranks: int) -> tuple[str, ...]:
+    """Return the launcher of a program with a process group."""
+    return *_SUPERVISOR, "--torch", "-n", str(ranks), "--"
+
+
 def run(directory: Path, program: str, launcher: Sequence[str] = (), **environ: str) -> Outcome:
     """Run a program in a directory, with its checkpoints there."""
     if program in WITH_JOURNAL:
-        launcher = _SUPERVISOR
+        launcher = *_SUPERVISOR, "-n", "1", "--"
+    elif program in WITH_RANKS:
+        launcher = launcher or with_torch(WITH_RANKS[program])
     command = [*launcher, sys.executable, "-B", prepare(directory, program)]
     environ = {**os.environ, **ENVIRON, **environ}
     done = subprocess.run(command, cwd=directory, env=environ, capture_output=True, text=True, timeout=LIMIT_S)
