@@ -285,6 +285,11 @@ class Reader:
             found += memoryview(data)[max(start - block * BLOCK, 0) : stop - block * BLOCK]
         return found
 
+    def read_into(self, part: int, target: memoryview) -> None:
+        """Copy a part into memory of its length. Raises CheckpointDamaged."""
+        for start in range(0, self.head.lengths[part], BLOCK):
+            target[start : start + BLOCK] = self._checked(part, start // BLOCK)
+
     def _checked(self, part: int, block: int) -> bytes:
         data, at = self._block(part, block), DIGEST * (self._first_blocks[part] + block)
         if len(data) != min(BLOCK, self.head.lengths[part] - block * BLOCK):

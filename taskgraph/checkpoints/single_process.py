@@ -84,7 +84,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._catalog = catalog
         self._first = first
         self._clock = clock
-        self._reader = CheckpointReader(catalog.store)
+        self._reader = CheckpointReader(catalog.store, config.num_tasks)
         self._schedule = CheckpointSchedule(config, clock)
         self._schedule.begin()
         self._thread: threading.Thread | None = None

@@ -29,7 +29,7 @@ class TaskFiles:
         self._slots = slots
         self._num_tasks = num_tasks
         self._parts: dict[TaskId, tuple[Part, ...]] = {}
-        self._reader = CheckpointReader(store)
+        self._reader = CheckpointReader(store, num_tasks)
 
     def declare(self, replica: Replica) -> None:
         """Remember the names and types of a task's protected state: its snapshots do not contain them."""
@@ -113,10 +113,11 @@ class TaskFiles:
 
 
 class CheckpointReader:
-    """Restores tasks from the files of checkpoints."""
+    """Restores the tasks of a job, which has so many, from the files of checkpoints."""
 
-    def __init__(self, store: CheckpointStore) -> None:
+    def __init__(self, store: CheckpointStore, num_tasks: int) -> None:
         self._store = store
+        self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
@@ -146,6 +147,8 @@ class CheckpointReader:
         with self._store.open_task(self._manifest, template_of(replica.id, self._manifest.num_tasks)) as reader:
             head = reader.head
             _compare(name, replica, head)
+            if head.num_tasks != self._num_tasks:  # a loop on other ranks reads by itself what it needs
+                return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING]
             arrays = [memory_of(array) for array in replica.arrays]
             if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")

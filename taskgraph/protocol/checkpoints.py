@@ -275,9 +275,9 @@ def template_of(task: TaskId, saved: int) -> TaskId:
     return min(task, saved - 1)
 
 
-def read_by(task: TaskId, saved: int, tasks: int) -> list[TaskId]:
-    """Return the files that one of `tasks` reads of a checkpoint that has `saved` ones. Its template is the last."""
-    return [*range(task + tasks, saved, tasks), template_of(task, saved)]
+def share_of(task: TaskId, saved: int, tasks: int) -> range:
+    """Return the files that one of `tasks` reads whole, of a checkpoint that has `saved` ones. A new rank has none."""
+    return range(task, saved, tasks)
 
 
 def is_extended(manifest: Manifest, epochs: int | None) -> bool:

@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from taskgraph._native.steps import Count
 from taskgraph.checkpoints.relative_place import with_absolute_place
 from taskgraph.checkpoints.schedule import LIMIT_S
+from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.outputs.relocation import with_moved_files
 from taskgraph.protocol.checkpoint_requests import Requests
-from taskgraph.protocol.checkpoints import Manifest
+from taskgraph.protocol.checkpoints import Manifest, template_of
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.pacing import LossLimit, Pace
 from taskgraph.protocol.pulse import JobPosition
@@ -32,6 +33,7 @@ from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.divergence import Habits
 from taskgraph.resume.marks import Mark
+from taskgraph.resume.outline import read_outline
 from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState, from_snapshot, to_snapshot
 from taskgraph.snapshots.hooks import JoinedRanks, ProgramHooks
@@ -563,18 +565,26 @@ class Session:
         return to_snapshot(self._state, self._places)
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
-        state = from_snapshot(parts)
+        manifest = self._of_other_ranks if from_file else None
+        state = from_snapshot(parts) if manifest is None else self._outline_in(manifest)
         self.edit = state.edit
         if from_file and self._provenance is not None:
             self.edit = self._provenance.edit_of(self.meetings.rank, state.time)
             state = state.at_end if self.edit.is_extended and state.at_end is not None else state
-            if (manifest := self._of_other_ranks) is not None:
+            if manifest is not None:
                 self.edit = self.edit._replace(of_other_ranks=(*manifest.name,))
                 state = state.for_new_rank() if self.meetings.rank >= manifest.num_tasks else state
         self._state = state._replace(edit=self.edit)
         self.saved = state if state.next_step is not None or state.has_returned else None
         self.job.has_kept_steps = state.has_returned
         self.has_resumed = self.watched.is_on_its_way_back = self.saved is not None
+
+    def _outline_in(self, manifest: Manifest) -> TaskState:
+        """Return the state to begin with, of a checkpoint of other ranks. `OtherRanks` reads the values."""
+        config = with_absolute_place(self.job.config)
+        assert config.checkpoint is not None
+        store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
+        return read_outline(store, manifest, template_of(self.meetings.rank, manifest.num_tasks))
 
     @property
     def _count(self) -> Count:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import textwrap
 
+import numpy as np
 import pytest
 
 import taskgraph as tg
 from taskgraph.state.layouts import checked_rules
+from taskgraph.steps_loop.other_ranks.exchange import indices_of
 from tests import scripts
 from tests.scripts import files_in, run
 
@@ -115,6 +117,49 @@ def test_a_large_slab_that_the_loop_has_not_reached_yet_stays_as_it_is_made(tmp_
     expected = run(write(tmp_path, source), ranks=None, env={"PLAIN": ""}).stdout
     stopped(tmp_path / "script.py", 2)
     assert resumed(tmp_path / "script.py", 3).stdout == expected != ""
+
+
+def test_an_added_rank_reads_no_array_that_others_send_it(tmp_path):
+    source = """
+        def read_so_far():
+            return int(open("/proc/self/io").read().split()[1])
+
+        cells = np.array_split(np.arange(4_000_000), comm.size)[comm.rank]
+        u, counts = np.sqrt(cells), np.zeros(100_000)
+        before = read_so_far()
+        for step in tg.steps(8, other_ranks={"u": tg.split(), "counts": "own"}, scratch=["before"]):
+            stop_at(2, step)
+            u += 1
+            counts += 1
+        say(np.array_equal(np.concatenate(comm.allgather(u.round(3))), (np.sqrt(np.arange(4_000_000)) + 8).round(3)))
+        say(*comm.allgather(int(counts.min())), comm.allgather(read_so_far() - before)[-1])
+    """
+    stopped(write(tmp_path, source), 1)
+    is_right, *counts, nbytes = resumed(tmp_path / "script.py", 2).stdout.split()
+    assert (is_right, counts) == ("True", ["8", "8"])
+    assert int(nbytes) < 16_000_000  # half of u, with the modules that taskgraph imports
+
+
+@pytest.mark.soak
+def test_a_stop_within_the_conversion_loses_nothing(tmp_path, heat):
+    early = """
+    def with_stop(olds):
+        if comm.size == 3:
+            stop_at(0, 0)
+            time.sleep(1)
+        return olds[0]
+    """
+    source = early.rstrip(" ") + HEAT.replace("RULES", SLABS + ' | {"time_": with_stop}')
+    stopped(write(tmp_path, source), 2)
+    stopped(tmp_path / "script.py", 3)
+    assert resumed(tmp_path / "script.py", 2).stdout == heat
+
+
+def test_buffers_of_one_content_are_skipped_only_if_all_of_them_are_dealt():
+    zeros, ones = np.zeros(8), np.ones((4, 2), order="F")
+    buffers = [zeros.tobytes(), ones.copy(), zeros.copy(), b"other"]
+    assert indices_of([zeros, ones], buffers) == {1}
+    assert indices_of([zeros, zeros.copy()], buffers) == {0, 2}
 
 
 PARTICLES = """

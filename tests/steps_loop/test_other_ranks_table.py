@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskgraph.checkpoints.values import ranges_of
-from taskgraph.protocol.checkpoints import read_by
+from taskgraph.protocol.checkpoints import share_of
 from taskgraph.resume.position import Batching, carried_over, least_batching
 from taskgraph.steps_loop.other_ranks import slabs
 from taskgraph.steps_loop.other_ranks.table import Claim, Digests, Sort, ValueEvidence, ValueFate, decide
@@ -78,8 +78,8 @@ def test_no_value_is_decided_by_a_guess(old, now, sort, claim, is_read, drawn, o
 
 @seeded
 @given(ranks, ranks)
-def test_each_old_rank_is_evidence_on_one_new_rank(old, new):
-    counted = [one for rank in range(new) for one in read_by(rank, old, new) if one % new == rank]
+def test_each_old_rank_is_read_by_one_new_rank(old, new):
+    counted = [one for rank in range(new) for one in share_of(rank, old, new)]
     assert sorted(counted) == [*range(old)]
 
 

@@ -28,7 +28,7 @@ from taskgraph.engine.site import HERE, ROOT, Site, from_all, together
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
-from taskgraph.protocol.checkpoints import Manifest, Name, read_by, template_of
+from taskgraph.protocol.checkpoints import Manifest, Name, share_of, template_of
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
@@ -197,7 +197,7 @@ def compare_with_checkpoint(
 
 
 def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:
-    return tuple(file for task in tasks for file in read_by(task, manifest.num_tasks, config.num_tasks))
+    return tuple(file for task in tasks for file in share_of(task, manifest.num_tasks, config.num_tasks))
 
 
 def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
-from taskgraph.protocol.checkpoints import read_by, template_of
+from taskgraph.protocol.checkpoints import share_of, template_of
 from taskgraph.resume.marks import Mark
 from taskgraph.state import random_state
 from taskgraph.state.adapter import libraries
@@ -31,6 +31,9 @@ from taskgraph.steps_loop.variables import Variables
 
 _AS_MADE = ValueFate.AS_MADE, ValueFate.DRAWN, ValueFate.REFUSED
 """The program has to come to the innermost loop, so that one refusal has the values of all loops."""
+
+MarkReader = Callable[[int, Container[int]], Mark]
+"""Reads the mark of an old rank, without the large values that have some indices."""
 
 
 class Conversion:
@@ -56,47 +59,52 @@ class Conversion:
         self._fates: dict[str, ValueFate] = {}
         self._forms: dict[int, dict[str, str]] = {}
 
-    def run(
-        self, mark_of: Callable[[int], Mark], unread: Collection[str], drawn: Drawn, report: ConversionReport
-    ) -> Mark:
+    def run(self, mark_of: MarkReader, unread: Collection[str], drawn: Drawn, report: ConversionReport) -> Mark:
         """Restore the state, and return the mark of the template with the random numbers of this rank.
 
         Parameters
         ----------
-        mark_of
-            Reads the mark of an old rank.
         unread
             The variables that the next step sets before it reads them.
         report
             Takes what was decided.
         """
-        mark = mark_of(template_of(self._rank, self._old))
-        template, claims = self._decide(mark_of, unread, drawn)
+        mark, template, claims = self._decide(mark_of, unread, drawn)
         refused = {path for path in claims.means if self._fates[path] is ValueFate.REFUSED}
         if unequal := self._meetings.allreduce(refused, set.union):  # most means need no copies of all old values
             self._unequal, self._pieces = unequal, Pieces(self._meetings, self._old, self._new)
-            template, claims = self._decide(mark_of, unread, drawn)
+            mark, template, claims = self._decide(mark_of, unread, drawn)
         self._restore(mark, template, claims)
         report.add(self._seen, self._fates, claims, self._state.entries(digests=False), self._shapes())
         return mark._replace(random=streams.with_new_streams(mark.random, self._seeds()))
 
-    def _decide(self, mark_of: Callable[[int], Mark], unread: Collection[str], drawn: Drawn) -> tuple[OldState, Claims]:
+    def _decide(self, mark_of: MarkReader, unread: Collection[str], drawn: Drawn) -> tuple[Mark, OldState, Claims]:
         """Look at the old ranks, and decide each value with the other ranks. Return what the template has."""
         seen = evidence.of_new_rank(self._beginning) | streams.of_new_rank(random_state.take())
-        for rank in read_by(self._rank, self._old, self._new)[:-1]:
-            seen = evidence.merged(seen, self._look(rank, mark_of(rank), unread)[0])
-        number = template_of(self._rank, self._old)
-        own, template, claims = self._look(number, mark_of(number), unread)
+        for rank in share_of(self._rank, self._old, self._new)[1:]:
+            seen = evidence.merged(seen, self._look(rank, mark_of(rank, ()), unread)[0])
+        number, last = template_of(self._rank, self._old), self._old - 1
+        # Added ranks have the template of the last old one. The rank that reads all of it says what they may skip.
+        dealt: set[int] = set()
+        if self._rank <= last:
+            mark = mark_of(number, ())
+            own, template, claims = self._look(number, mark, unread)
+            if self._rank == last and self._new > self._old:
+                dealt = self._pieces.among(last, mark.state.large)
+        dealt = self._meetings.allreduce(dealt, set.union)
+        if self._rank > last:
+            mark = mark_of(number, dealt)
+            own, template, claims = self._look(number, mark, unread)
         self._seen = self._meetings.allreduce(evidence.merged(seen, own), evidence.merged)
         self._fates = {path: decide(one, self._old, self._new, drawn) for path, one in self._seen.items()}
-        return template, claims
+        return mark, template, claims
 
     def _look(self, rank: int, mark: Mark, unread: Collection[str]) -> tuple[Evidences, OldState, Claims]:
-        """Look at an old rank. It is no evidence if another new rank looks at it too."""
+        """Look at an old rank. It is no evidence on an added rank."""
         old = OldState(self._beginning, mark)
         with old.visit():
             claims = Claims(old, self._of_user, mark.state.table, self._unequal)
-            if rank % self._new != self._rank:
+            if self._rank >= self._old:
                 return {}, old, claims
             self._pieces.add(rank, old, claims)
             self._forms[rank] = {path: one.form for path, one in old.entries.items() if one.form.endswith(")")}
@@ -232,7 +240,7 @@ class Conversion:
         made = {path: one for path in splits if (one := self._made_array(path, restored)) is not None}
         own = {path: numbers for path, (_, numbers) in made.items()}
         own |= {path: np.asarray(one.local) for path, one in shards.items() if isinstance(one.local, np.ndarray)}
-        for path, numbers in self._pieces.deal(splits, regions, own).items():
+        for path, numbers in self._pieces.deal(splits, regions, own):
             if path in shards:
                 target = shards[path].local
             else:

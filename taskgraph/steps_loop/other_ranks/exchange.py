@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import math
 import operator
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+import xxhash
 from numpy.typing import NDArray
 
 from taskgraph.state.layouts import Rule, Split, shard_of
+from taskgraph.state.views import address_of
 from taskgraph.state.walk import Unkeepable
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.other_ranks import slabs
@@ -55,7 +58,7 @@ class Pieces:
         self._pickles: dict[str, dict[int, bytes]] = {}
 
     def add(self, rank: int, old: OldState, claims: Claims) -> None:
-        """Copy what the rules need of an old rank. Raises Unkeepable."""
+        """Keep what the rules need of an old rank. Raises Unkeepable."""
         for path, rule in claims.rules.items():
             entry = old.entries[path]
             if isinstance(rule, tuple):
@@ -82,6 +85,11 @@ class Pieces:
         self._numbers.setdefault(path, {})[rank] = numbers if shape is None else numbers.reshape(shape)
         return numbers.shape
 
+    def among(self, rank: int, large: Sequence[Any]) -> set[int]:
+        """Return the indices of those large values of an old rank that are pieces of the arrays to deal."""
+        pieces = {address_of(some[rank]): some[rank] for some in self._numbers.values() if rank in some}
+        return indices_of(pieces.values(), large)
+
     # ---- whole values ----
 
     def gather(self) -> dict[str, list[bytes | None]]:
@@ -97,8 +105,8 @@ class Pieces:
 
     def deal(
         self, splits: Mapping[str, Split], regions: Mapping[str, Region], made: Mapping[str, NDArray[Any]]
-    ) -> dict[str, NDArray[Any]]:
-        """Return the part of this rank of each distributed array. All ranks call this.
+    ) -> Iterator[tuple[str, NDArray[Any]]]:
+        """Yield the path of each distributed array, and the part of this rank. All ranks call this.
 
         Parameters
         ----------
@@ -123,9 +131,12 @@ class Pieces:
                 routes[path] = route._replace(unchanged=unchanged)
             except ValueError as error:
                 raise Unkeepable(plain_name(path), f"impossible to split anew: {error}") from None
-        received = self._meetings.alltoall([self._parts_for(rank, routes) for rank in range(self._new)])
+        sent = [self._parts_for(rank, routes) for rank in range(self._new)]
+        kept, sent[self._meetings.rank] = sent[self._meetings.rank], {}  # MPI would copy it
+        received = [kept, *self._meetings.alltoall(sent)]
         self._numbers.clear()
-        return {path: self._joined(path, route, received, made.get(path)) for path, route in routes.items()}
+        for path, route in routes.items():
+            yield path, self._joined(path, route, received, made.get(path))
 
     def _route(self, split: Split | None, held: Mapping[int, Any], wanted: list[Any]) -> _Route:
         if len(held) < self._old:
@@ -172,6 +183,26 @@ class Pieces:
             if numbers.size:
                 joined[slabs.index_of(region, wanted)] = numbers
         return joined
+
+
+def indices_of(arrays: Iterable[NDArray[Any]], buffers: Sequence[Any]) -> set[int]:
+    """Return the indices of the buffers that some arrays are copies of, as far as that is certain.
+
+    Unpickling may copy a buffer, so only the content shows which array it has become. Buffers with the same content
+    cannot be told apart: they count only if each of them has its array.
+    """
+    copies = collections.Counter(_digest(one) for one in arrays if one.flags.forc and not one.dtype.hasobject)
+    sizes = {size for size, _ in copies}
+    alike = collections.defaultdict[tuple[int, bytes], list[int]](list)
+    for index, buffer in enumerate(buffers):
+        array = buffer if isinstance(buffer, np.ndarray) else np.frombuffer(buffer, np.uint8)
+        if array.nbytes in sizes:
+            alike[_digest(array)].append(index)
+    return {index for digest, indices in alike.items() if copies[digest] >= len(indices) for index in indices}
+
+
+def _digest(array: NDArray[Any]) -> tuple[int, bytes]:
+    return array.nbytes, xxhash.xxh3_128_digest(array.ravel(order="K").view(np.uint8).data)
 
 
 def combined(rule: Rule, values: list[Any], rank: int) -> object:

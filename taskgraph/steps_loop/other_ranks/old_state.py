@@ -189,13 +189,12 @@ class OldState:
         return all(id(one) in self.paths and self.paths[id(one)] not in self.stored for one in values)
 
     def numbers(self, value: Any) -> np.ndarray[Any, Any] | None:
-        """Return a copy of the saved numbers of an array or a tensor. None: the checkpoint does not have them."""
+        """Return the saved numbers of an array or a tensor. None: the checkpoint does not have them."""
         path, saved = self.paths.get(id(value)), self.stand_in(value)
         if path is not None and saved is value:
             saved = self._reshaped(path, value)
         kind = None if saved is None else kind_of(saved)
-        numbers = None if kind is None else kind.numbers(saved)
-        return None if numbers is None else numbers.copy()
+        return None if kind is None else kind.numbers(saved)
 
     def _reshaped(self, path: str, view: Any) -> object:
         """Return the saved numbers of a view that has all of its base in another shape, or None."""

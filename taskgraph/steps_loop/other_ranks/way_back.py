@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 from functools import partial
 
 from taskgraph.checkpoints.candidates import ask
@@ -15,9 +15,10 @@ from taskgraph.notices import say
 from taskgraph.protocol.checkpoints import Name, template_of
 from taskgraph.resume.edits import Start
 from taskgraph.resume.marks import Mark
+from taskgraph.resume.outline import read_mark
 from taskgraph.resume.position import Batching, carried_over, least_batching
 from taskgraph.resume.provenance import Edit
-from taskgraph.resume.task_state import read_state
+from taskgraph.resume.task_state import TaskState
 from taskgraph.state.layouts import Rule
 from taskgraph.steps_loop.items import Items
 from taskgraph.steps_loop.meetings import Meetings
@@ -68,14 +69,15 @@ class OtherRanks:
                 f"the checkpoint has format 2, which only {self._old} ranks can resume from: do that, and stop again"
             )
 
-        def mark_of(rank: int) -> Mark:
-            if rank == template_of(self._meetings.rank, self._old):
-                return mark
-            saved = read_state(self._store, self._manifest, rank)
+        def choose(saved: TaskState) -> Mark:
             saved = saved.at_end if self._edit.is_extended and saved.at_end is not None else saved
             found = (*saved.marks, saved.next_step)[place]
             assert found is not None
             return found
+
+        def mark_of(rank: int, left_out: Container[int]) -> Mark:
+            found = read_mark(self._store, self._manifest, rank, choose, left_out)
+            return mark._replace(state=found.state) if rank == template_of(self._meetings.rank, self._old) else found
 
         conversion = Conversion(state, self._meetings, self._old, self._new, self._rules)
         mark = conversion.run(mark_of, unread, drawn, self._report)
