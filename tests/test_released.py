@@ -54,7 +54,8 @@ def test_it_is_resumed_on_several_ranks_too(tmp_path, mpirun, release, program):
 def test_ddp_and_fsdp2_go_on_from_two_ranks_of_a_release_with_any_number(tmp_path, ranks):
     right = expected("fa7803d", "sharded")
     samples.unpack("fa7803d", "sharded", tmp_path)
-    done = samples.run(tmp_path, "sharded", samples.with_torch(ranks), TASKGRAPH_OTHER_RANKS="1")
+    options = {"TASKGRAPH_OTHER_RANKS": "1", "TASKGRAPH_RESUME": "changed"}  # it was written in another directory
+    done = samples.run(tmp_path, "sharded", samples.with_torch(ranks), **options)
     assert done.steps == right.steps
     assert json.loads(done.result) == pytest.approx(json.loads(right.result), rel=1e-4)
 
