@@ -27,12 +27,13 @@ class _Run:
         self._is_between = self._has_ended = False
 
     def set_up(self, plain: Callable[[], None]) -> None:
-        from taskgraph.adapters.libraries._replay import Epoch, watched_data
+        from taskgraph.adapters.libraries._replay import Epoch, batching_of_all, watched_data
 
         if self._epoch is None:
             data = self._engine.state.dataloader
             sampler = getattr(data, "sampler", None)  # a handler may give it the epoch
             self._epoch, self._data, self._new_iterator = Epoch([data], sampler), watched_data([data]), plain
+            self._batching = batching_of_all([data])
         self._epoch.begin(self._epoch.number + 1)
         self._begin_batches()
 
@@ -45,7 +46,7 @@ class _Run:
 
     def __next__(self) -> Any:
         self._mark()  # without data no event comes before a batch
-        self._epoch.fetch()
+        self._epoch.fetch(self._batching)
         return next(self._batches)
 
     def run_epoch(self, plain: Callable[[], Any]) -> Any:
@@ -64,6 +65,8 @@ class _Run:
         step = next(marker, None)
         self._has_ended = step is None
         if step:
+            if self._epoch.carry_over(marker, self._batching):
+                self._place["iterations"] = self._epoch.fetches
             self._epoch.replay(self._begin_batches, lambda: next(self._batches))
             engine._init_iter = self._place["iterations"]
 
