@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import re
 import socket
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from taskgraph.system import slurm
 
@@ -34,6 +37,9 @@ export TORCHELASTIC_RUN_ID="${run%%:*}" TORCHELASTIC_RESTART_COUNT="${TASKGRAPH_
 [ "$LOCAL_WORLD_SIZE" = 1 ] || export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}"
 shift 5; exec "$@"
 """.strip().replace("do\n", "do ").replace("\n", "; ")  # fmt: skip
+
+_PORTS = range(20_000, 29_000)
+"""Below the default port of torchrun, the node ports of Kubernetes, and the usual ephemeral ports of Linux."""
 
 # Only the first part of srun's distribution is about hosts: "block:cyclic" is cyclic over the sockets of each.
 _IN_TURN = re.compile(r"map-by node|bynode|(-m ?|--distribution[= ])cyclic|(^| )-rr\b")
@@ -81,6 +87,28 @@ def _address_of_first(hosts: Sequence[str], environ: Mapping[str, str]) -> str:
 
 
 def _free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    """Return a port that is likely to be free when rank 0 listens on it, some seconds from now.
+
+    Until then the launcher, MPI and etcd make many connections, for which the kernel chooses among its ephemeral ports.
+    So the port is none of these, if there is another.
+    """
+    ephemeral = _ephemeral_ports()
+    candidates = [port for port in random.SystemRandom().sample(_PORTS, 100) if port not in ephemeral]
+    for port in candidates:
+        with suppress(OSError):  # it is in use
+            return _bound(port)
+    return _bound(0)
+
+
+def _ephemeral_ports() -> range:
+    try:
+        first, last = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split())
+    except (OSError, ValueError):
+        return range(0)
+    return range(first, last + 1)
+
+
+def _bound(port: int) -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", port))
+        return int(probe.getsockname()[1])

@@ -30,6 +30,11 @@ def variables(rank, ranks_of, options=()):
     return dict(line.split("=", 1) for line in lines.splitlines())
 
 
+def test_the_master_port_is_none_that_the_kernel_may_give_to_a_connection(monkeypatch):
+    monkeypatch.setattr("taskgraph.launch.torchrun._ephemeral_ports", lambda: range(24_000, 61_000))
+    assert 1024 <= int(variables(0, {"a": 1})["MASTER_PORT"]) < 24_000
+
+
 def test_a_rank_has_the_variables_of_torchrun():
     wanted = {
         "RANK": "3", "WORLD_SIZE": "5", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "a",
