@@ -121,6 +121,8 @@ class Judge:
     ----------
     sample_s
         The shortest sample.
+    why_no_move
+        If the last two samples were uneven and no move pays: the reason. Else empty.
     """
 
     def __init__(
@@ -132,6 +134,8 @@ class Judge:
         self._first = self._last = boundary
         self._began = now
         self._plan: tuple[Rank, ...] | None = None
+        self._was_uneven = False
+        self.why_no_move = ""
 
     def add(self, report: Report, boundary: Epoch, now: float) -> Imbalance | None:
         """Take in the report of all ranks on the epochs up to a boundary. Return what two samples agree on, if any."""
@@ -151,14 +155,23 @@ class Judge:
         busiest = max(work, key=work.__getitem__)
         mean_s = sum(work.values()) / len(self._ranks)
         plan, self._plan = self._plan, None
+        was_uneven, self._was_uneven = self._was_uneven, work[busiest] - mean_s >= GAIN * epoch_s
+        self.why_no_move = ""
         if work[busiest] - max(mean_s, max(seconds)) < GAIN * epoch_s:  # no layout is good enough
+            if was_uneven and self._was_uneven:
+                longest = seconds.index(max(seconds))
+                self.why_no_move = f"task {longest} alone takes about as long as the busiest rank. Split that task"
             return None
         self._plan = even_out(self._primaries, seconds, self._ranks)
         if plan is None:
             return None
         saved_s = work[busiest] - heaviest_load(plan, seconds)
         left = self._last if self._epochs is None else self._epochs - self._last
-        if saved_s < GAIN * epoch_s or saved_s * left < PAYS * (_AGREE_S + setup_s + _REPEATED * epoch_s):
+        if saved_s < GAIN * epoch_s:
+            self.why_no_move = f"no other placement was found that saves {100 * GAIN:.0f} % of an epoch"
+            return None
+        if saved_s * left < PAYS * (cost_s := _AGREE_S + setup_s + _REPEATED * epoch_s):
+            self.why_no_move = f"a move would cost about {cost_s:.2f} s, and save only {saved_s * left:.2f} s"
             return None
         return Imbalance(
             primaries=plan,

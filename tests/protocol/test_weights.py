@@ -93,6 +93,23 @@ def verdicts(samples, *, epoch_s=None, epochs=1000, setup_s=0.0):
 LOPSIDED = [1.0, 1.0, 0.0, 0.0]
 
 
+@pytest.mark.parametrize(
+    ("seconds", "epochs", "why"),
+    [
+        (LOPSIDED, 22, "a move would cost about 8.10 s, and save only 2.00 s"),
+        ([0.0, 1.0, 0.0, 0.0], 1000, "task 1 alone takes about as long as the busiest rank. Split that task"),
+        ([1.0] * 4, 1000, ""),
+    ],
+)
+def test_two_uneven_samples_without_a_move_have_a_reason(seconds, epochs, why):
+    judge, reasons = Judge([0, 0, 1, 1], [0, 1], epochs, 0, 0.0), []
+    for number in (1, 2):
+        now = 10 * number * heaviest_load([0, 0, 1, 1], seconds)
+        assert judge.add(Report(range(4), seconds), 10 * number, now) is None
+        reasons.append(judge.why_no_move)
+    assert reasons == ["", why]
+
+
 def test_an_imbalance_counts_once_a_second_sample_confirms_it():
     first, second = verdicts([LOPSIDED] * 2)
     assert first is None

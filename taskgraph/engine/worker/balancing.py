@@ -67,7 +67,7 @@ class Balancing:
         self._reports: list[Report] = []
         self._setup_s = 0.0
         self._moves = 0
-        self._has_advised = False
+        self._has_advised = self._has_explained = False
         self._move: Move | None = None
         """The move that the root has planned, until it is made."""
         self._after: Epoch | None = None
@@ -141,6 +141,10 @@ class Balancing:
             self._judge.sample_s = shortest_sample_s(self._moves, time.monotonic() - began)
             if imbalance is not None:
                 self._act(imbalance, epoch, is_protected=report.is_protected)
+            elif self._config.balance and self._judge.why_no_move and not (self._has_explained or self._moves):
+                self._has_explained = True
+                why = self._judge.why_no_move
+                self._control.advise(f"the ranks have uneven work, but balance=True moves no task for now: {why}")
 
     def _act(self, imbalance: Imbalance, epoch: Epoch, *, is_protected: bool) -> None:
         excess = f"{imbalance.busiest_s / imbalance.mean_s:.1f} times the mean work"
