@@ -138,7 +138,8 @@ def _waiting(job: Found, verb: Verb, timeout_s: float) -> Iterator[float]:
 
 
 def _saved(job: Found, checkpoint: Event) -> str:
-    where = f"{job.record.position.unit} {checkpoint.step} is saved at {job.record.checkpoint}"
+    step = checkpoint.where or f"{job.record.position.unit} {checkpoint.step}"
+    where = f"{step} is saved at {job.record.checkpoint}"
     return printable(f"{where} ({size(checkpoint.nbytes)} in {duration(checkpoint.cost_s)})")
 
 

@@ -173,7 +173,7 @@ def _state(job: Found) -> Text:
 
 def _facts(job: Found, slow: Stragglers | None) -> Iterator[tuple[str, Text]]:
     record = job.record
-    yield record.position.unit, _progress(job)
+    yield words.printable(record.position.noun), _progress(job)
     if record.time.samples:
         yield "time", _text(f"{duration(record.running_s)}: {shares(record.time)}")
     for text in record.gaps:
@@ -195,15 +195,18 @@ def _progress(job: Found) -> Text:
     parts = [f"{position.done:,}" + ("" if position.total is None else f" of {position.total:,}")]
     parts[0] += f" in {position.name}" if position.name else ""
     if state_of(job) == "running":
-        parts += [f"inner step {done:,}" + f" of {total:,}" * bool(total) for done, total in position.inner]
+        names = [*position.loops[1:], *["inner step"] * len(position.inner)]  # an older record has no names
+        for name, (done, total) in zip(names, position.inner, strict=False):
+            parts.append(f"{name} {done:,} of {total:,}" if total else f"{name} {done:,}")
         speed, left_s = record.speed, record.left_s
         still_s = record.still_s
         if not position.is_in_loop:
             parts.append("outside of its loops")
         elif still_s > job.silent_after_s and still_s * (speed or 1) > 3:
-            parts.append(f"no {position.unit} for {duration(still_s)}")
+            parts.append(f"no {position.noun} for {duration(still_s)}")
         elif speed is not None:
-            parts += [words.speed(speed, position.unit), *([] if left_s is None else [f"{duration(left_s)} left"])]
+            unit = position.noun if 0 < speed < 1 else position.unit  # a name of the program has no known plural
+            parts += [words.speed(speed, unit), *([] if left_s is None else [f"{duration(left_s)} left"])]
     text = _text(", ".join(parts))
     if not position.total:
         return text
@@ -218,7 +221,8 @@ def _saved(job: Found, kind: Literal["boundary", "checkpoint"], at: float | None
     parts = [f"{_coarse(age_s)} ago"]
     if events and kind == "checkpoint":
         last = events[-1]
-        parts += [f"{job.record.position.unit} {last.step:,}", f"{size(last.nbytes)} in {duration(last.cost_s)}"]
+        where = last.where or f"{job.record.position.unit} {last.step:,}"
+        parts += [where, f"{size(last.nbytes)} in {duration(last.cost_s)}"]
     elif events:
         parts.append(f"the longest took {duration(max(one.cost_s for one in events))}")
     return _text(", ".join(parts))

@@ -30,6 +30,8 @@ class JobPosition:
         False in the code before, between and behind the loops, and on a rank that runs no task of them.
     inner
         `done` and `total` of each loop that runs within this one. A total of 0 is not known.
+    loops, where
+        Only for nested loops: what each calls its steps, and where they are, such as ``"epoch 1, batch 4"``.
     """
 
     unit: str
@@ -40,11 +42,18 @@ class JobPosition:
     beats: int = 0
     is_in_loop: bool = True
     inner: tuple[tuple[int, int], ...] = ()
+    loops: tuple[str, ...] = ()
+    where: str = ""
+
+    @property
+    def noun(self) -> str:
+        """What the program calls a step of this loop."""
+        return self.loops[0] if self.loops else self.unit
 
     def __str__(self) -> str:
         if self.done == self.total:
             return "the end of the job"
-        return f"{self.unit} {self.done}" + (f" of {self.name}" if self.name else "")
+        return self.where or f"{self.unit} {self.done}" + (f" of {self.name}" if self.name else "")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

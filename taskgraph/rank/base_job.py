@@ -15,11 +15,13 @@ from taskgraph.config import Config, Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.garbage import while_importing
 from taskgraph.ids import TaskId
+from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.snapshots.replicas import JobDefinition
-from taskgraph.system.launcher import Launched, detect, warn_of_lone_tasks
+from taskgraph.system.launcher import Launched, detect, launchers, warn_of_lone_tasks
 from taskgraph.system.mpi_finalize import finalize_postponed
+from taskgraph.system.processes import Process
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 from taskgraph.watch.console.log import name_warnings
@@ -53,6 +55,7 @@ class BaseJob:
         **options: Any,
     ) -> None:
         name_warnings()
+        note_launchers(process.pid for process in launchers(Process.current()))
         unknown = sorted(options.keys() - Config.__slots__)
         if unknown:
             raise UsageError(f"{unknown[0]}={options[unknown[0]]!r}: Job has no option of that name")

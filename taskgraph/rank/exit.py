@@ -83,7 +83,7 @@ def exit_forked_child(error: BaseException) -> NoReturn:
     """
     if isinstance(error, SystemExit):
         if error.code is not None and not isinstance(error.code, int):
-            print(error.code, file=sys.stderr)
+            print(f"{error.code}\n", end="", file=sys.stderr)  # one write, because other ranks exit too
             exit_now(1)
         exit_now(error.code or 0)
     traceback.print_exception(error)

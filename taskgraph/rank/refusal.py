@@ -11,7 +11,7 @@ from functools import cache
 from types import TracebackType
 
 from taskgraph.errors import UsageError
-from taskgraph.notices import notice
+from taskgraph.notices import notice, write_lines
 from taskgraph.rank.error_ending import users_traceback
 from taskgraph.system.waiter.fork import parent_of_ranks
 
@@ -33,7 +33,7 @@ def _print(kind: type[BaseException], error: BaseException, frames: TracebackTyp
         return
     text = users_traceback(error) or notice(f"{error}\n")  # first: the launcher may kill all once the others exit
     if is_first_to_print(error):
-        sys.stderr.write(text)  # in one piece, among those of others
+        write_lines(sys.stderr, [text.removesuffix("\n")])
 
 
 @cache

@@ -80,9 +80,15 @@ class Watching:
 
     def checkpoint_written(self, name: Name, cost_s: float, nbytes: int) -> None:
         """Note that this rank has completed a checkpoint."""
-        step = re.match(r"\w+ (\d+)", self._definition.hooks.locate(name.boundary) or "")
-        done = int(step[1]) if step else self._sources.position().done
+        hooks, position = self._definition.hooks, self._sources.position()
+        where = hooks.locate(name.boundary) or ""
+        number = re.match(r"\w+ (\d+)", where)
+        done = int(number[1]) if number else position.done
+        if hooks.steps_at is not None and (steps := hooks.steps_at(name.boundary)) is not None:
+            done = steps
         event = Event(kind="checkpoint", at=time.time(), step=done, cost_s=cost_s, nbytes=nbytes, text=str(name))
+        if number and where != f"{position.unit} {done}" and hooks.steps_at is not None:
+            event = replace(event, where=where)
         self._sampler.note_checkpoint(event)
         if (recorder := self._recorder) is not None:
             recorder.hurry()

@@ -125,7 +125,7 @@ class Journal:
         """Note how the run has ended. One that was stopped is where its checkpoint is."""
         record = self.record = replace(self.record, state=state, ending=message[:1000])
         for last in [one for one in record.events if one.kind == "checkpoint" and state == "stopped"][-1:]:
-            self.record = replace(record, position=replace(record.position, done=last.step))
+            self.record = replace(record, position=replace(record.position, done=last.step, where=last.where))
 
 
 def _continued(earlier: Record, fresh: Record) -> Record:

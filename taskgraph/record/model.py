@@ -134,6 +134,8 @@ class Event:
         What happened, in the words of the user.
     details
         Names and values for those who know the protocol, such as the generation and the times of its phases.
+    where
+        Only in nested loops: `step` with the names of the loops, such as ``"epoch 1, batch 4"``.
     """
 
     kind: EventKind
@@ -144,6 +146,7 @@ class Event:
     ranks: tuple[Rank, ...] = ()
     text: str = ""
     details: tuple[tuple[str, str], ...] = ()
+    where: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,4 +73,5 @@ def _mark_boundary(axes: Axes, at: float, cost_s: float) -> Artist:
 
 def _tooltip(event: Event, step: str) -> str:
     facts = [words.duration(event.cost_s), size(event.nbytes) if event.nbytes else "", event.text]
-    return f"{event.kind} at {step} {event.step:,}: {', '.join(filter(None, facts))}"
+    where = event.where or f"{step} {event.step:,}"
+    return f"{event.kind} at {where}: {', '.join(filter(None, facts))}"

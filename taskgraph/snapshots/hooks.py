@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from taskgraph.ids import Rank, TaskId
+from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.stopping import Locate, epoch_at
@@ -56,6 +56,8 @@ class ProgramHooks:
         Only if the job has checkpoints.
     locate
         Says where the job is at a boundary, for messages.
+    steps_at
+        Returns how many steps the outermost loop had done there, or None. Without it, `locate` has that number.
     watched
         Tells the sampler what the program does.
     """
@@ -66,4 +68,5 @@ class ProgramHooks:
     joined: Callable[[JoinedRanks], None] | None = None
     with_checkpoints: Callable[[Requests], None] | None = None
     locate: Locate = epoch_at
+    steps_at: Callable[[Epoch], int | None] | None = None
     watched: Watched | None = None

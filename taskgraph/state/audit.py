@@ -24,7 +24,7 @@ _overwritten: dict[str, None] = {}
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STAT = os.stat
-_WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}." for name in ("system", "etcd", "snapshots", "checkpoints"))
+_WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in ("system", "etcd", "snapshots", "checkpoints", "notices"))
 """What these open is ours, whoever has called them."""
 _RUNNING = tuple(f"taskgraph.{name}." for name in ("engine", "watch", "rank", "launch", "outputs"))
 _WITH_OWN_FILES = ("importlib", *_WITH_ONLY_OWN_FILES, *_RUNNING)

@@ -47,7 +47,8 @@ class Marker(Protocol):
     It is an iterator over the numbers of the steps, and a context around the call. The first `next` restores the
     state, and returns the step to begin with; the iterator is empty if the call had ended. Each further `next` belongs
     between two steps, on all ranks, and may take a snapshot. The end of the context ends the last step.
-    ``steps(n, callbacks=callbacks)`` adds state that no variable leads to, under any names.
+    ``steps(n, callbacks=callbacks)`` adds state that no variable leads to, under any names. With
+    ``steps(n, "epoch")``, messages call a step so if the call lies within a loop of the program.
 
     Examples
     --------

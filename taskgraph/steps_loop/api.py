@@ -22,13 +22,14 @@ from taskgraph.outputs.files import OutputFiles
 from taskgraph.rank.exit import note_exit_status
 from taskgraph.state.adapter import begin_steps, full_name, protector_of
 from taskgraph.state.audit import listeners
-from taskgraph.state.cpython.flow import name_of_loop
+from taskgraph.state.cpython.flow import name_of_loop, targets_of_loop
 from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.loop_frame import loop_frame
 from taskgraph.state.origin import add_package_of, is_of_program
 from taskgraph.state.register import Marker
 from taskgraph.state.zeros import Zeros
 from taskgraph.steps_loop.already_finished import end_program, finished_run
+from taskgraph.steps_loop.counters import STEP, Counter, counter_of
 from taskgraph.steps_loop.items import Items, items_of
 from taskgraph.steps_loop.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.steps_loop.loop import Loop
@@ -136,7 +137,9 @@ class Steps(Generic[T]):
 
     def _run(self, frame: types.FrameType) -> Iterator[T]:
         session = _process.session_for(frame, self._options)
-        yield from Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch).run()
+        loop = Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch)
+        loop.counter = counter_of(loop.count, targets_of_loop(frame.f_code, frame.f_lasti), self._source)
+        yield from loop.run()
 
 
 @overload
@@ -272,7 +275,7 @@ def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterabl
     if (protector := protector_of(cls)) is None:
         raise UsageError(_UNKNOWN.format(name=full_name(cls)))
 
-    def marker(count: int | None = None, /, **state: object) -> Marker:
+    def marker(count: int | None = None, unit: str = STEP, /, **state: object) -> Marker:
         frame = sys._getframe(1)
         while not is_of_program(frame.f_globals.get("__name__")) and frame.f_back is not None:
             frame = frame.f_back
@@ -281,7 +284,9 @@ def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterabl
 
         def run() -> Generator[int, None, None]:  # the library may open files before its first step
             session = _process.session_for(frame, options)
-            yield from Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, owners).run()
+            loop = Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, owners)
+            loop.counter = Counter(loop.count, unit)
+            yield from loop.run()
 
         return _Marker(run(), items)
 

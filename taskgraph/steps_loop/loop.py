@@ -35,6 +35,7 @@ from taskgraph.state.entries import Entry, is_within_library
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
+from taskgraph.steps_loop.counters import Counter, in_nested_loops
 from taskgraph.steps_loop.items import Items
 from taskgraph.steps_loop.session import Session
 from taskgraph.steps_loop.stride import Stride
@@ -73,6 +74,10 @@ class Loop:
     ----------
     count
         The current step, and the number of steps.
+    counter
+        The same, as the program counts.
+    is_nest
+        Whether this loop has had others within it, also before a failure.
     """
 
     _state: Variables
@@ -102,12 +107,13 @@ class Loop:
         if outer is not None:  # its runs may be too short to measure their steps
             self._stride = session.strides.setdefault((frame.f_code, self._head), self._stride)
         self.count = Count(0, items.length)
+        self.counter, self.is_nest = Counter(self.count), False
 
     def run(self) -> Iterator[Any]:
         """Yield the items of the loop."""
         session = self._session
         if self._outer is not None:
-            self._outer._has_inner = True
+            self._outer._has_inner = self._outer.is_nest = True
             if session.marks[self._outer._place] is None:  # no restart could find the way to one of these steps
                 yield from self._plain_steps()
                 return
@@ -132,14 +138,14 @@ class Loop:
 
     def _plain_steps(self) -> Iterator[Any]:
         session, count = self._session, self.count
-        session.plain.append(count)
+        session.plain.append(self.counter)
         try:
             for item in self._items.begin():
                 session.plain_steps += 1
                 yield item
                 count.step += 1
         finally:
-            session.plain = [one for one in session.plain if one is not count]
+            session.plain = [one for one in session.plain if one is not self.counter]
 
     def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
         count, stride, counter = self.count, self._stride, self._session.meetings.counter
@@ -236,7 +242,7 @@ class Loop:
         items: Iterator[Any] | None
         if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place]) is not None:
             items = self._resume(mark)
-            has_inner = mark.has_inner or self._place < len(saved.marks)
+            has_inner = self.is_nest = mark.has_inner or self._place < len(saved.marks)
             if self._place == len(saved.marks):
                 self._checks_step = session.arrive(self._state.excerpts)
                 self._directory.settle()
@@ -482,7 +488,7 @@ class Loop:
         if self._snapshot is not None:
             session.repeated.note(self._snapshot, state.excerpts)
         else:
-            session.compare_step(self.count.step - 1, state.excerpts(), Habits.of(state.names_used()))
+            session.compare_step(state.excerpts(), Habits.of(state.names_used()))
         self._snapshot = None
 
     # ---- for `taskgraph check` ----
@@ -490,7 +496,9 @@ class Loop:
     def place(self) -> tuple[TaskId, str]:
         """Return the task, and the step that comes next."""
         session = self._session
-        where = ", ".join(f"step {loop.count.step}" for loop in session.loops)
+        where = f"step {self.count.step}"
+        if len(session.loops) > 1:
+            where = in_nested_loops([loop.counter for loop in session.loops], names_end=False)
         where += f" (line {self._line}, after {session.steps_before} outer steps)" * (self._place > 0)
         return session.meetings.rank, f"{where}, the end" if self._is_over else where
 

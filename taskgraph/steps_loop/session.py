@@ -11,6 +11,7 @@ import traceback
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
@@ -42,6 +43,7 @@ from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Large, Places
 from taskgraph.steps_loop.checking import CheckedRank
+from taskgraph.steps_loop.counters import Counter, in_nested_loops, names_of
 from taskgraph.steps_loop.engine import Backup, Engine, JobOver
 from taskgraph.steps_loop.failure import ProgramFailed, fail
 from taskgraph.steps_loop.job import StepsJob
@@ -70,6 +72,8 @@ class RunningLoop(Protocol):
     """A loop that runs."""
 
     count: Count
+    counter: Counter
+    is_nest: bool
 
     def gaps_of(self, error: UsageError) -> list[Gap]:
         """Return why its boundaries are put off, given the error of the last one."""
@@ -121,7 +125,7 @@ class Session:
     def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
         self.job, self.files = job, files
         self.loops: list[RunningLoop] = []
-        self.plain: list[Count] = []
+        self.plain: list[Counter] = []
         self.plain_steps = 0
         self.spent_s = 0.0
         self.marks: list[Mark | None] = []
@@ -153,7 +157,7 @@ class Session:
         self._state = TaskState((None, None, None))
         self._at_end: TaskState | None = None
         self._places = Places()
-        self._positions: dict[Epoch, str] = {}
+        self._positions: dict[Epoch, tuple[int, str]] = {}
         self.last = Count()
         self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
         self._has_calls = self._uses_calls = False
@@ -171,6 +175,7 @@ class Session:
             joined=self._join,
             with_checkpoints=self._use,
             locate=self._locate,
+            steps_at=self._steps_at,
             watched=self.watched,
         )
 
@@ -345,7 +350,7 @@ class Session:
         self.watched.last_boundary = self.watched.last_boundary[0] + 1, cost_s
 
     def _next_epoch(self, *, is_written: bool = False) -> None:
-        self._positions[self._engine.epoch + 1] = _where(self._count) if self._has_worked else NO_STEP
+        self._positions[self._engine.epoch + 1] = self._count.step, self._where() if self._has_worked else NO_STEP
         if len(self._positions) > MOST_POSITIONS:
             del self._positions[next(iter(self._positions))]
         if is_written and self._checkpoints is not None:
@@ -389,7 +394,7 @@ class Session:
         saved = with_moved_files(self.saved)
         has_worked = self.job.has_kept_steps = bool(saved.earlier_steps or any(loop.count.step for loop in self.loops))
         if not has_worked:
-            self._positions[self._engine.epoch] = NO_STEP
+            self._positions[self._engine.epoch] = 0, NO_STEP
         is_edited = self.other_ranks is not None or (self.edit is not None and self.edit.is_edited)
         if self.other_ranks is not None:
             self.other_ranks.arrive(self.beats)
@@ -400,8 +405,7 @@ class Session:
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
         self.watched.is_on_its_way_back = False
         if self.meetings.rank == 0:
-            where = ", ".join(_where(loop.count) for loop in self.loops)
-            say(f"the program goes on at {where}")
+            say(f"the program goes on at {self._where()}")
         self._warn_of_stale()
         self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
         if self._checked is not None:
@@ -416,10 +420,13 @@ class Session:
         with self._in_engine():
             yield self.other_ranks
 
-    def compare_step(self, step: int, excerpts: Excerpts, habits: Habits) -> None:
-        """Compare a step of the innermost loop that has run again with its first run. All ranks call this."""
+    def compare_step(self, excerpts: Excerpts, habits: Habits) -> None:
+        """Compare the step of the innermost loop that has just run again with its first run. All ranks call this."""
+        step = f"step {self._count.step - 1}"
+        if self.loops[0].is_nest:
+            step = in_nested_loops([loop.counter for loop in self.loops], steps_ago=1)
         with self._in_engine():
-            if names := self.repeated.compare(f"step {step}", excerpts, habits):
+            if names := self.repeated.compare(step, excerpts, habits):
                 self.verdict.differed(names)
 
     def _meet_for_files(self, place: str, number: int) -> int:
@@ -593,8 +600,21 @@ class Session:
     def _position(self) -> JobPosition:
         at, is_in_loop = self._count, bool(self.loops) and self.saved is None
         earlier = self.steps_before - (0 if self.loops else at.step)
-        inner = tuple((one.step, one.steps or 0) for one in [loop.count for loop in self.loops[1:]] + self.plain)
-        return JobPosition("step", at.step, at.steps or None, at.label, earlier, self.beats, is_in_loop, inner)
+        loops = [*self.loops]  # other threads call this
+        counters = [loop.counter for loop in loops] + self.plain
+        inner = tuple((counter.count.step, counter.count.steps or 0) for counter in counters[1:])
+        position = JobPosition("step", at.step, at.steps or None, at.label, earlier, self.beats, is_in_loop, inner)
+        if not (loops and loops[0].is_nest):
+            return position
+        return replace(position, loops=tuple(names_of(counters)), where=in_nested_loops(counters))
+
+    def _where(self) -> str:
+        """Return the step that comes next, for messages."""
+        if not str(self._count):
+            return "the end of its loop"
+        if self.loops and self.loops[0].is_nest:
+            return in_nested_loops([loop.counter for loop in self.loops])
+        return str(self._count)
 
     @property
     def beats(self) -> int:
@@ -602,7 +622,10 @@ class Session:
         return self.meetings.counter[0] + self.plain_steps
 
     def _locate(self, boundary: Epoch) -> str | None:
-        return self._positions.get(boundary, "the last saved step") if boundary else None
+        return self._positions.get(boundary, (0, "the last saved step"))[1] if boundary else None
+
+    def _steps_at(self, boundary: Epoch) -> int | None:
+        return self._positions.get(boundary, (None,))[0]
 
 
 class _Watched(Engine):
@@ -617,10 +640,6 @@ class _Watched(Engine):
         frame = self._program.gr_frame or sys._current_frames()[self._thread]
         doing = "waits for the other ranks" if self._program.gr_frame else "computes"
         return f"task {self.session.meetings.rank} {doing}\n{''.join(traceback.format_stack(frame))}".rstrip()
-
-
-def _where(count: Count) -> str:
-    return str(count) or "the end of its loop"
 
 
 def _raise(error: Exception) -> NoReturn:

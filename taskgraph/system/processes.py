@@ -17,6 +17,8 @@ from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from taskgraph.notices import line_start
+
 _PR_SET_PDEATHSIG = 1
 # This program sets PR_SET_PDEATHSIG, so that the kernel kills it when its parent ends, and then replaces itself by the
 # command. It exits if the parent has already ended. A separate interpreter does this, because no Python code is safe
@@ -375,4 +377,5 @@ def open_stderr(process: Process) -> int:
 def print_for(process: Process, line: str) -> None:
     """Print a line on the standard error of another process, unless that is a socket, which cannot be opened."""
     with contextlib.suppress(OSError), open(open_stderr(process), "wb", buffering=0) as stderr:
-        stderr.write(f"{line}\n".encode())
+        start = line_start(f"/proc/{process.pid}/fd/2") or ""
+        stderr.write(f"{start}{line}\n".encode())

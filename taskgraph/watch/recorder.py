@@ -251,7 +251,8 @@ class Recorder:
         if self._begun is not None and (position.is_in_loop or is_last):
             begun, self._begun = self._begun, None
             details = (*begun.details, ("reached", str(begun.step - position.earlier))) if begun.step else begun.details
-            self._add(replace(begun, at=now, step=position.done, cost_s=max(now - begun.at, 0.0), details=details))
+            begun = replace(begun, step=position.done, where=position.where, details=details)
+            self._add(replace(begun, at=now, cost_s=max(now - begun.at, 0.0)))
         while self._events:
             journal.add(self._events.popleft())
         journal.advance(now, position, sources.ledger)

@@ -164,7 +164,9 @@ class Sampler:
             is_timed = self._saving_s >= max(_TIMED_S, _TIMED_SAMPLES * self._every_s)
             cost_s, self._saving_s = self._saving_s * is_timed, 0.0
         if cost_s > (0.0 if (costliest := self._costliest) is None else costliest.cost_s):
-            event = self._costliest = Event(kind="boundary", at=time.time(), step=self._position().done, cost_s=cost_s)
+            position = self._position()
+            event = Event(kind="boundary", at=time.time(), step=position.done, cost_s=cost_s, where=position.where)
+            self._costliest = event
             if self._longest is None or cost_s > self._longest.cost_s:
                 self._longest = event
 

@@ -166,7 +166,7 @@ def test_persistent_workers_go_on_in_an_inner_loop(tmp_path, dies_at):
             train(batch, {dies_at})
     say(comm.gather(seen))
     """
-    place = f"step {dies_at // 10}, step {dies_at % 10 - 1}"
+    place = f"epoch {dies_at // 10}, batch {dies_at % 10 - 1}"
     survives(tmp_path, DATA + loop, place, env={"TMPDIR": str(tmp_path)})
 
 
@@ -259,7 +259,7 @@ def test_a_loader_of_accelerate_goes_on_with_accumulated_gradients(tmp_path, ite
             train(batch, 15)
     say(comm.gather(seen), [one.tolist() for one in model.parameters()])
     """
-    done = survives(tmp_path, DATA + loop, "step 1, step 4", flags=["--torch"], env={"TMPDIR": str(tmp_path)})
+    done = survives(tmp_path, DATA + loop, "epoch 1, batch 4", flags=["--torch"], env={"TMPDIR": str(tmp_path)})
     assert "again, because" not in done.stderr
 
 
@@ -296,7 +296,7 @@ def test_a_loader_of_torchdata_goes_on_with_the_same_augmentations(tmp_path, wor
             train(batch, 16)
     say(comm.gather(seen))
     """
-    done = survives(tmp_path, DATA + loop, "step 1, step 5", env={"TMPDIR": str(tmp_path)})
+    done = survives(tmp_path, DATA + loop, "epoch 1, batch 5", env={"TMPDIR": str(tmp_path)})
     assert ("again, because" in done.stderr) == bool(workers)
 
 

@@ -76,7 +76,7 @@ def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
         dist.destroy_process_group()
     """
     env = {"TMPDIR": str(tmp_path)}  # workers that are killed leave a directory
-    survives(tmp_path, source, "step 1, step 2", flags=["--torch"], env=env)
+    survives(tmp_path, source, "epoch 1, batch 2", flags=["--torch"], env=env)
 
 
 @needs("torch", "tensorboard")

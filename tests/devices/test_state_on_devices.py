@@ -103,7 +103,7 @@ def test_tensors_that_the_loop_separates_joins_or_resizes_come_back_as_they_were
                     die_once()
         say([one.tolist() for one in (flat, left, right, a, b, both, grows)])
     """
-    survives(tmp_path, source, "step 1, step 2", env=env)
+    survives(tmp_path, source, "epoch 1, step 2", env=env)
 
 
 @pytest.mark.soak

@@ -38,7 +38,7 @@ def test_it_is_kept(request, servers, program, tmp_path):  # noqa: F811
     assert len(said) == 1, stopped.stderr  # it says where it has stopped, and warns of nothing
     resumed = servers[1].run(program, tmp_path, resume="require", **options)
     assert resumed.status == 0, resumed.stderr
-    assert re.search(r"goes on at (?!step 0$)", resumed.stderr, re.MULTILINE), resumed.stderr
+    assert re.search(r"goes on at (?!(step|epoch) 0$)", resumed.stderr, re.MULTILINE), resumed.stderr
     assert resumed.result == plain.result, resumed.stderr
 
 

@@ -197,4 +197,4 @@ def test_a_file_that_an_outer_step_holds_open_goes_on_in_the_inner_loop(tmp_path
                     (epoch, batch) == (1, 2) and die_once()
         say("done")
     """
-    survives(tmp_path, source, "step 1, step 2", strict=1)
+    survives(tmp_path, source, "epoch 1, batch 2", strict=1)

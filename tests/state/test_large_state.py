@@ -53,7 +53,7 @@ for epoch in tg.steps(3):
             die_once(f"{{epoch}}{{step}}")
 say(u.sum(), v.sum())
 """
-    places = "step 0, step 1", "step 0, step 2", "step 2, step 1"
+    places = "epoch 0, step 1", "epoch 0, step 2", "epoch 2, step 1"
     survives(tmp_path, source, *places)
 
 

@@ -1,6 +1,7 @@
 """Each message begins with the name of taskgraph, and says one thing once."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -26,6 +27,31 @@ def test_a_refusal_of_all_ranks_is_printed_once(tmp_path):
     assert done.status == 1 and done.stderr.count("the program has no variable of this name") == 1, done
 
 
+WITH_BARS = """
+    from tqdm import tqdm
+    for epoch in tg.steps(1, 3):
+        for batch in tqdm(tg.steps(6), mininterval=0, disable=comm.rank > 0):
+            comm.Barrier()
+            if batch == 2:
+                die_once()
+            stop_at(4, batch)
+            time.sleep(0.3 * (batch > 3))
+"""
+IN_FILE = ["sh", "-c", 'exec "$@" 2>../log', "sh"]
+
+
+@pytest.mark.parametrize("within", [[], pytest.param(IN_FILE, marks=pytest.mark.soak)], ids=["pipe", "file"])
+def test_messages_name_nested_loops_and_stay_out_of_a_progress_bar(tmp_path, within):
+    pytest.importorskip("tqdm")
+    done = run(write(tmp_path / "job", WITH_BARS), within=within, checkpoint="saved", env={"JOB_STOPS": ""})
+    said = (tmp_path / "log").read_text() if within else done.stderr
+    assert done.status == 75 and "2/6" in said, said
+    assert not re.findall(r"[^\n]taskgraph: ", said), said
+    assert "taskgraph: the program goes on at epoch 1, batch 2\n" in said
+    assert "taskgraph: epoch 1, batch 2 has run again" in said or "could not be compared" in said
+    assert re.search(r"resumes from it, at epoch \d, (batch \d|after the last batch)|at epoch 2 ", said), said
+
+
 def ask(*words):
     command = [sys.executable, "-m", "taskgraph", *words]
     return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=True).stdout
@@ -46,14 +72,14 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
     with start(write(tmp_path, source), name=name, checkpoint="saved") as job:
         job.wait_for_line("^batch 5", LIMIT_S)
         views = (ask("top", "--once", name) for _ in range(20))  # the first record may be older than the inner loop
-        assert any(" of 1,000,000" in view.partition("0 of 5, inner step ")[2] for view in views)
+        assert any(" of 1,000,000" in view.partition("0 of 5, batch ")[2] for view in views)
         assert json.loads(ask("save", "--json", name))["bytes"] > 0
         (tmp_path / "kill").touch()
         job.wait_for_line("launching it again", LIMIT_S)
         assert [one["state"] for one in json.loads(ask("status", "--json", name))] == ["relaunching"]
         assert "none before this relaunch" in ask("top", "--once", name)
         (tmp_path / "go").touch()
-        job.wait_for_line("goes on at step", LIMIT_S)
+        job.wait_for_line("goes on at epoch 0", LIMIT_S)
         time.sleep(0.5)
         assert "has stopped" in ask("stop", name)
         done = job.finish(LIMIT_S)

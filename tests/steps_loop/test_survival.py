@@ -102,7 +102,7 @@ def test_loops_follow_each_other_and_lie_within_each_other(tmp_path):
 
         main()
     """
-    survives(tmp_path, source, "step 2, step 2", "the end of its loop")
+    survives(tmp_path, source, "epoch 2, batch 2", "the end of its loop")
 
 
 @pytest.mark.soak

@@ -60,7 +60,7 @@ class _Run:
         for one in (self, engine._internal_run_generator, engine.state.dataloader):
             with suppress(UsageError):  # the data are a tuple, a range or None
                 scratch(one)
-        marker = self._steps(None, epoch=vars(self._epoch), place=self._place, data=self._data)
+        marker = self._steps(None, "iteration", epoch=vars(self._epoch), place=self._place, data=self._data)
         self._marker = self._ending.enter_context(marker)
         step = next(marker, None)
         self._has_ended = step is None

@@ -96,7 +96,7 @@ class _Fit:
         self._model, self._epochs, self._callbacks = model, epochs, callbacks
         self._shuffles: dict[str, int] = {}
         self._data: Any = None
-        self.marker = steps(len(epochs), callbacks=callbacks, shuffles=self._shuffles)
+        self.marker = steps(len(epochs), "epoch", callbacks=callbacks, shuffles=self._shuffles)
 
     def build(self, plain: Callable[..., None], iterator: Any = None, **keywords: Any) -> None:
         self._data = self._data or getattr(iterator, "data_adapter", None)  # the first is that of the training

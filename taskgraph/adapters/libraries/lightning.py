@@ -158,7 +158,9 @@ class _Fit:
         self._stream = _Stream(batches, self._epoch)
         data = watched_data(trainer.fit_loop._combined_loader.flattened, trainer.datamodule)
         self._batching = batching_of_all(trainer.fit_loop._combined_loader.flattened)
-        marker = self._steps(None, epoch=vars(self._epoch), stream=self._stream.state, data=data, **_state_of(trainer))
+        marker = self._steps(
+            None, "batch", epoch=vars(self._epoch), stream=self._stream.state, data=data, **_state_of(trainer)
+        )
         self._marker = self._ending.enter_context(marker)
         if next(self._marker, None) is None:
             self._has_ended = True

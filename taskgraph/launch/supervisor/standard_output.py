@@ -2,7 +2,7 @@
 
 Open MPI's launcher aborts the job once a few writes have failed. So the supervisor and its children write into a pipe
 of their own, which a thread copies to the real one for as long as somebody reads that. Files and terminals are passed
-on as they are.
+on as they are. Since the thread sees what all ranks write, it also keeps our messages out of their progress bars.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import stat
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+
+from taskgraph.notices import with_own_lines
 
 _PIECE_BYTES = 1 << 20
 """At least what a pipe holds, so that one read empties it."""
@@ -39,7 +41,8 @@ def _relayed(descriptors: Sequence[int]) -> Iterator[None]:
     target = os.dup(descriptors[0])
     source, entrance = os.pipe()
     is_over = os.eventfd(0)
-    thread = threading.Thread(target=_copy, args=(source, target, is_over), name="taskgraph-output", daemon=True)
+    arguments = source, target, is_over, 2 in descriptors
+    thread = threading.Thread(target=_copy, args=arguments, name="taskgraph-output", daemon=True)
     thread.start()
     for descriptor in descriptors:
         os.dup2(entrance, descriptor)
@@ -56,12 +59,14 @@ def _relayed(descriptors: Sequence[int]) -> Iterator[None]:
             os.close(descriptor)
 
 
-def _copy(source: int, target: int, is_over: int) -> None:
-    has_reader, ready = True, list[int]()
+def _copy(source: int, target: int, is_over: int, has_messages: bool) -> None:
+    has_reader, is_in_bar, ready = True, False, list[int]()
     while is_over not in ready:
         ready, _, _ = select.select([source, is_over], [], [])
         if source in ready:
             piece = os.read(source, _PIECE_BYTES)
+            if has_messages:  # standard output by itself may be data
+                piece, is_in_bar = with_own_lines(piece, is_in_bar=is_in_bar)
             has_reader = has_reader and _write(target, piece)
 
 

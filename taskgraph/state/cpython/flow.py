@@ -386,4 +386,25 @@ def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
     return tuple(names)
 
 
+@lru_cache(256)
+def targets_of_loop(code: CodeType, head: int) -> tuple[str, ...]:
+    """Return the variables to which the ``for`` loop at `head` assigns an item. Empty: not only to variables."""
+    following = (one for one in instructions_of(code) if one.offset >= head and one.opname != "EXTENDED_ARG")
+    if getattr(next(following, None), "opname", "") != "FOR_ITER":
+        return ()
+    names: list[str] = []
+    wanted = 1
+    for one in following:
+        if one.opname == "UNPACK_SEQUENCE":
+            wanted += one.argval - 1
+        elif one.opname.startswith("STORE_"):  # from Python 3.13 on, one instruction may have two variables
+            variables = one.argval if isinstance(one.argval, tuple) else (one.argval,)
+            names += variables[: one.opname.count("STORE_")]
+        else:
+            return ()
+        if len(names) >= wanted:
+            break
+    return tuple(names[:wanted])
+
+
 _ASYNCHRONOUS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

@@ -13,7 +13,7 @@ import signal
 from contextlib import closing, suppress
 from typing import NoReturn
 
-from taskgraph.notices import say
+from taskgraph.notices import note_launchers, say
 from taskgraph.system.processes import Process, all_processes, ancestors, kill, name
 from taskgraph.system.waiter.pmix import PmixClient
 from taskgraph.system.waiter.stage import Stage
@@ -35,6 +35,7 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
         The path of the launcher's ``libpmix``.
     """
     _close_files(but=stage_file)
+    note_launchers([launcher])
     status, is_job_ended = _wait(pid, launcher)
     stage = Stage(os.pread(stage_file, 1, 0)[0])
     if status or stage is Stage.IN_JOB:

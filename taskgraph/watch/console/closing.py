@@ -27,7 +27,8 @@ def summary(record: Record) -> list[str]:
 
 def long_boundary(event: Event, record: Record) -> str:
     """Return the message for a boundary that has held the job up."""
-    line = notice(f"saving the state at {record.position.unit} {event.step} took {duration(event.cost_s)}")
+    where = printable(event.where) or f"{record.position.unit} {event.step}"
+    line = notice(f"saving the state at {where} took {duration(event.cost_s)}")
     largest = ", ".join(f"{printable(one.name)} ({size(one.nbytes)})" for one in record.variables[:3])
     advice = {
         "tg.steps": "Name what the next step does not need in scratch=",
@@ -41,4 +42,6 @@ def cost_of_relaunch(event: Event, record: Record) -> str:
     """Return the message for a job that is back at its steps, after a failure that has ended all its ranks."""
     reached = int(dict(event.details).get("reached", 0))
     again = f", and the {record.position.unit}s up to about {reached} run again" if reached > event.step else ""
+    if again and event.where:
+        again = f", and the work from {printable(event.where)} on is done again"
     return notice(f"this has cost a pause of {duration(event.cost_s)}{again}")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, TextIO
 
 from taskgraph.ids import Epoch
-from taskgraph.notices import discard_standard_error, notice
+from taskgraph.notices import discard_standard_error, notice, write_lines
 
 if TYPE_CHECKING:
     from taskgraph.watch.console.bar import Bar
@@ -83,7 +83,7 @@ class Progress:
         self._stream = sys.stderr if stream is None else stream
         # If stderr was closed before the process started, `sys.stderr` is None, although its type does not allow it.
         self._mode = mode if self._stream is not None else "off"
-        self._name = name
+        self._name, self._where = name, ""
         self._clock = clock
         self._lock = threading.Lock()
         self._unit = unit
@@ -93,14 +93,14 @@ class Progress:
         self._latest: tuple[Epoch, int | None] = (0, None)
         self._next = clock() + (LINE_EVERY_S if mode == "lines" else 0)
 
-    def update(self, epoch: Epoch, epochs: int | None = None, name: str | None = None) -> None:
+    def update(self, epoch: Epoch, epochs: int | None = None, name: str | None = None, where: str = "") -> None:
         """Record that `epoch` of `epochs` epochs are finished (None: the total is unknown), and perhaps a new name.
 
-        This is cheap enough to call after every epoch.
+        `where` is the position in nested loops. This is cheap enough to call after every epoch.
         """
         now = self._clock()
         self._name = self._name if name is None else name
-        self._latest = (epoch, epochs)
+        self._latest, self._where = (epoch, epochs), where
         if now < self._next or self._mode == "off" or not self._lock.acquire(blocking=False):
             return
         try:
@@ -128,9 +128,10 @@ class Progress:
         if self._mode == "bar":
             self._attempt(lambda: self._draw(epoch, epochs))
         elif self._mode == "lines":
-            figures = [f"{self._unit} {epoch}" + (f" of {epochs}" if epochs is not None else ""), str(self._pace)]
+            done = f"{epoch}" if epochs is None else f"{epoch} of {epochs}"
+            figures = [f"{self._where} ({done} done)" if self._where else f"{self._unit} {done}", str(self._pace)]
             line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
-            self._attempt(lambda: print(notice(line), file=self._stream, flush=True))
+            self._attempt(lambda: write_lines(self._stream, [notice(line)]))
 
     def _draw(self, epoch: Epoch, epochs: int | None) -> None:
         if self._bar is None:

@@ -10,7 +10,7 @@ from typing import Literal
 
 from taskgraph.config import Config
 from taskgraph.ids import Epoch, Rank
-from taskgraph.notices import PREFIX, discard_standard_error, notice
+from taskgraph.notices import PREFIX, discard_standard_error, notice, write_lines
 from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -189,7 +189,7 @@ class Reporter:
         """Show the progress, if the last time was long enough ago. A program on its way to its loop has none yet."""
         at = self.position(epochs)
         if at.is_in_loop or at.done:
-            self._progress.update(at.done, at.total, at.name or self._config.name)
+            self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
 
     def resumes(self, checkpoint: Name, where: str) -> None:
         """Print that the job resumes from a checkpoint."""
@@ -203,7 +203,7 @@ class Reporter:
         """Print what was lost and where the job resumes, or which tasks have moved."""
         if recovered.decision.is_move:
             if (event := self.event_of(recovered)) is not None:
-                self._print("\r\x1b[K" * (self._mode == "bar") + notice(event.text))
+                self._print(notice(event.text))
             return
         warning = "" if outlives_ranks() else "; with these launcher flags the launcher may end the job now"
         self._print(recovery(recovered, self.position(recovered.decision.boundary)) + warning)
@@ -218,14 +218,14 @@ class Reporter:
     def advise(self, text: str) -> None:
         """Print how the job could be faster, unless it shows no progress."""
         if self._mode != "off":
-            self._print("\r\x1b[K" * (self._mode == "bar") + notice(text))
+            self._print(notice(text))
 
     def noticed(self, event: Event, record: Record) -> None:
         """Print that a boundary was long, or what a relaunch has cost."""
         if event.kind == "failure":
             self._print(cost_of_relaunch(event, record))
         elif self._mode != "off":
-            self._print("\r\x1b[K" * (self._mode == "bar") + long_boundary(event, record))
+            self._print(long_boundary(event, record))
 
     def sums_up(self, record: Record) -> bool:
         """Return True if the last record of a job will be printed or kept."""
@@ -257,8 +257,7 @@ class Reporter:
         if sys.stderr is None:
             return
         try:
-            sys.stderr.write(text + "\n")  # a single write, because other ranks may write too
-            sys.stderr.flush()
+            write_lines(sys.stderr, [text])
         except BrokenPipeError:
             discard_standard_error()
         except Exception as error:  # the launcher has ended, or the stream was closed or replaced by the user

@@ -43,8 +43,7 @@ _LONGEST_LOG = 16 << 20
 def say_reloading(count: int, why: str) -> None:
     """Tell the user why a resume takes long. One rank speaks for all."""
     if count and os.environ.get("RANK", "0") == "0":
-        with suppress(OSError):  # nobody reads it any more
-            os.write(2, f"taskgraph: a DataLoader loads {count} batches again, because {why}\n".encode())
+        logging.getLogger(__name__).warning("a DataLoader loads %d batches again, because %s", count, why)
 
 
 def checksum_of_batch(batch: object) -> int:
