@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from taskgraph._native.steps import Count
 
@@ -11,7 +11,8 @@ STEP = "step"
 _LONGEST_NAME = 40
 
 
-class Counter(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Counter:
     """The steps of a loop, as its program counts them.
 
     Attributes
