@@ -132,7 +132,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     if is_afresh and config.resume == "idempotent" and found.finished:
         _start_finished_job(store, config)
     elif is_afresh and ARGUMENTS in config.inputs and (manifests or incomplete):
-        why = "has finished. With resume='require' that run would go on" if manifests else "has no complete checkpoint"
+        why = "has finished. To continue that run, give resume='require'" if manifests else "has no complete checkpoint"
         log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
     differs = _difference(complete[0], config) if complete else None
     if differs is None:

@@ -163,7 +163,7 @@ def ranks_of_checkpoint(config: Config) -> int | None:
     if ranks not in (None, config.num_tasks) and not config.other_ranks:
         raise UsageError(
             f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now. "
-            f"Start it with -n {ranks}; or let it go on with {config.num_tasks} by TASKGRAPH_OTHER_RANKS=1, which "
+            f"Start it with -n {ranks}; or let it resume with {config.num_tasks} by TASKGRAPH_OTHER_RANKS=1, which "
             "changes the bits of the result; or start afresh with resume='never'"
         )
     return ranks

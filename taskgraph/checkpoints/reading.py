@@ -106,7 +106,9 @@ class Values(Mapping[str, Any]):
         for node in self._find(path):
             return self._follow(node)
         if self._summary is None:
-            raise KeyError(f"{path}: this checkpoint has format 2, whose loops only their program can read")
+            raise KeyError(
+                f"{path}: this checkpoint has the old format 2, which only the program that wrote it can read"
+            )
         raise KeyError(f"{path}: task {self._task} has only {few(self.table.keys()) or 'values that are not stored'}")
 
     def _find(self, path: str) -> Iterator[Node]:

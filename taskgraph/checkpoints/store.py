@@ -262,7 +262,7 @@ class CheckpointStore:
                 @cache
                 def peer(other: TaskId) -> Reader:
                     if other >= manifest.num_tasks:
-                        raise CheckpointDamaged(f"it counts on task {other}, which does not exist")
+                        raise CheckpointDamaged(f"it depends on task {other}, which does not exist")
                     return peers.enter_context(self._open_task(manifest, other))
 
                 try:
@@ -299,7 +299,7 @@ class CheckpointStore:
 
     def note_of_finish(self, origin: str) -> bytes:
         """Return the note that `finish` was given; empty if there is none."""
-        with self._converted_errors("read the mark of a finished job"), contextlib.suppress(FileNotFoundError):
+        with self._converted_errors("read whether the job has finished"), contextlib.suppress(FileNotFoundError):
             return self._read(f"{self.path}/{_FINISHED}{origin}", _MOST_MANIFEST).partition(b"\n")[2]
         return b""
 
@@ -425,7 +425,7 @@ class CheckpointStore:
 
     def forget(self, origin: str) -> None:
         """Remove the mark that `finish` has made."""
-        with self._converted_errors("remove the mark of a finished job"), contextlib.suppress(FileNotFoundError):
+        with self._converted_errors("mark the job as unfinished"), contextlib.suppress(FileNotFoundError):
             self._fs.rm_file(f"{self.path}/{_FINISHED}{origin}")
 
     def remove(self, name: Name) -> None:

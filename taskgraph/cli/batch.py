@@ -46,15 +46,17 @@ _OPTIONS = [
     click.option("--spare-hosts", default=0, type=click.IntRange(0), help="Further hosts, which replace lost ones."),
     click.option("--ranks", default=1, show_default=True, type=click.IntRange(1), help="Ranks on each host."),
     click.option("--threads", default=1, show_default=True, type=click.IntRange(1), help="CPUs of each rank."),
-    click.option("--memory", "--mem", "memory_mib", metavar="SIZE", callback=_read_memory, help="Of each host."),
-    click.option("--gpus", metavar="[TYPE:]N", callback=_matching(r"([\w.-]+:)?\d+", "N or TYPE:N"), help="Per host."),
+    click.option("--memory", "--mem", "memory_mib", metavar="SIZE", callback=_read_memory, help="Memory of each host."),
+    click.option(
+        "--gpus", metavar="[TYPE:]N", callback=_matching(r"([\w.-]+:)?\d+", "N or TYPE:N"), help="GPUs of each host."
+    ),
     click.option(
         "--time",
         "time_s",
         default="1:00:00",
         show_default=True,
         callback=read_time_limit,
-        help="Minutes, or such as 2h.",
+        help="Time limit: minutes, or such as 2h.",
     ),
     click.option(
         "--warn",
@@ -76,16 +78,22 @@ _OPTIONS = [
         help="Any option of sbatch or qsub, as it is. May be given several times.",
     ),
     click.option(
-        "--max-requeues", default=20, show_default=True, type=click.IntRange(0), help="Limit of further runs."
+        "--max-requeues",
+        default=20,
+        show_default=True,
+        type=click.IntRange(0),
+        help="How often the job may be queued again.",
     ),
     click.option(
         "--name",
         callback=_matching(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,56}", "a name of at most 57 letters, digits and _.-"),
-        help="Of the job and its checkpoints. Default: from the driver and its arguments.",
+        help="Name of the job and its checkpoints. Default: from the driver and its arguments.",
     ),
     click.option("--checkpoint", help="Path or URL of the checkpoints. All hosts must reach it."),
     click.option("--backups", type=click.IntRange(0), help="Copies of each task's state on other hosts."),
-    click.option("--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch after so long without a step."),
+    click.option(
+        "--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch the job if no step ends within this time."
+    ),
     TORCH,
     LAUNCHER,
 ]
@@ -139,14 +147,16 @@ def job_name(words: Sequence[str]) -> str:
 def _warnings(request: BatchRequest, ours: set[str], *, is_named: bool) -> list[str]:
     behind = [word.partition("=")[0] for word in request.driver[1:]]
     found = [
-        f"{option} stands behind the driver, so the driver gets it. If it is meant for the job, put it before"
+        f"{option} comes after the driver, so it is passed to the driver. If it is for the job, put it first"
         for option in dict.fromkeys(behind)
         if option in ours
     ]
     missing = (word for word in request.driver[:1] if word.endswith(".py") and not Path(word).exists())
     found += [f"there is no {word} here: submit the script where it is" for word in missing]
     if request.checkpoint is None:
-        found.append("there is no --checkpoint: unless the driver has checkpoint=, the time limit costs all its work")
+        found.append(
+            "there is no --checkpoint: unless the driver has checkpoint=, the job loses all its work at the time limit"
+        )
     elif not is_named and (stem := job_name(request.driver[:1])) != request.name:
         found.append(
             f"the job is called {request.name}, after its arguments. To resume the checkpoints of another name, such "

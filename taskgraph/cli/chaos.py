@@ -58,12 +58,18 @@ class _Range(click.ParamType):  # type: ignore[type-arg]  # generic only in newe
 @click.option("--kills", default="1-5", show_default=True, type=_Range(), help="Failures in each run.")
 @click.option("--hosts", is_flag=True, help="Kill whole hosts too; define them with TASKGRAPH_RANKS_PER_HOST.")
 @click.option("--faults", multiple=True, help="Faults as in TASKGRAPH_FAULTS, instead of random ones; one run each.")
-@click.option("--timeout", default="2m", show_default=True, type=Seconds(0), help="After so long a run counts as hung.")
+@click.option(
+    "--timeout", default="2m", show_default=True, type=Seconds(0), help="Time after which a run counts as hung."
+)
 @click.option("--output", multiple=True, metavar="FILE", help="A file, directory or pattern that the driver writes.")
 @click.option(
-    "--ignore", multiple=True, metavar="PATTERN", type=_Pattern(), help="Part of a line that may differ: a timing."
+    "--ignore",
+    multiple=True,
+    metavar="PATTERN",
+    type=_Pattern(),
+    help="Regular expression for output that may differ, such as a timing.",
 )
-@click.option("--keep", type=click.Path(path_type=Path), help="Directory for the output of runs that are not right.")
+@click.option("--keep", type=click.Path(path_type=Path), help="Directory that keeps the output of runs that fail.")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def chaos(
     runs: int,
@@ -178,7 +184,7 @@ def _summary(trials: Sequence[Trial]) -> int:
         click.echo("never hit: " + ", ".join(missed))
     ms = sorted(t for trial in trials if trial.proof is not None for t in trial.proof.generations.values())
     if ms:
-        click.echo(f"{len(ms)} generations, ms lost in each: median {ms[len(ms) // 2]:.1f}, most {ms[-1]:.1f}")
+        click.echo(f"{len(ms)} recoveries, ms lost in each: median {ms[len(ms) // 2]:.1f}, most {ms[-1]:.1f}")
     click.echo(
         f"{len(trials)} runs: {count[Comparison.RIGHT]} right, "
         f"{count[Comparison.LOST]} lost a task or the result, {count[Comparison.WRONG]} wrong, "

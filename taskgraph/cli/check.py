@@ -31,8 +31,8 @@ tg.register or tg.register_global. In a graph program, protect it. What np.empty
 does no harm: name it by --ignore PATH."""
 
 _UNREPEATABLE = """\
-These differ between two resumes too, so the program does not repeat itself: it may measure a time, or draw random
-numbers without a seed. Give it seeds, and name by --ignore PATH what the result does not depend on."""
+These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
+numbers without a seed. Give it seeds, and use --ignore PATH for values that do not affect the result."""
 
 
 class _Check(DriverCommand):
@@ -40,8 +40,13 @@ class _Check(DriverCommand):
 
 
 @click.command(cls=_Check, options_metavar="[OPTIONS] DRIVER.PY [ARGUMENTS]")
-@click.option("-n", "tasks", type=click.IntRange(1), help="Ranks of tg.steps; else tasks, if the program does not say.")
-@click.option("--torch", is_flag=True, help="Set the variables of torchrun, as taskgraph run does.")
+@click.option(
+    "-n",
+    "tasks",
+    type=click.IntRange(1),
+    help="Number of ranks for tg.steps. For other programs, that of tasks if they set none.",
+)
+@click.option("--torch", is_flag=True, help="Set the environment variables of torchrun, as taskgraph run --torch does.")
 @click.option("--steps", default=10, show_default=True, type=click.IntRange(1), help="Steps before the checkpoint.")
 @click.option(
     "--ignore", multiple=True, metavar="PATH", help="A value or a file that may differ, such as a measured time."
@@ -59,7 +64,7 @@ def check(
     steps print and the files that they write. The driver runs two to four times. Its own checkpoints are not touched.
 
     The exit status is 0 if all is the same, 1 if state is lost, or the driver is not protected or fails, and 3 if the
-    driver does not repeat itself.
+    driver is not deterministic.
     """
     command = program(ctx.obj)
     if not command:
@@ -109,14 +114,14 @@ def _report(found: Findings) -> Iterator[str]:
         if first.uses_steps:
             lines = counted(sum(map(len, first.printed)), "printed line")
             yield f"So are {lines} and {counted(len(first.files), 'file')}."
-        yield "The check cannot know of state that the program first uses later; --steps lets it go further."
+        yield "State that the program first uses in a later step is not checked; raise --steps for that."
 
 
 def _costs(record: CheckRecord) -> str:
     sizes, times = [size for size, _ in record.sizes.values()], [seconds for _, seconds in record.sizes.values()]
     return (
         f"state: {sum(sizes):,} bytes in {len(sizes)} task{'s' * (len(sizes) != 1)}; "
-        f"a boundary takes about {1000 * max(times, default=0):.1f} ms for each task"
+        f"a snapshot takes about {1000 * max(times, default=0):.1f} ms for each task"
     )
 
 

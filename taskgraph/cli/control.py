@@ -99,7 +99,7 @@ def _with_checkpoints(job: str | None) -> Found:
     found = find_job(job, running=True)
     if not found.record.checkpoint:
         raise click.ClickException(
-            f"{printable(found.record.name)} has no place for checkpoints, so it cannot be saved: start it with "
+            f"{printable(found.record.name)} has no checkpoint location, so it cannot be saved: start it with "
             "--checkpoint or TASKGRAPH_CHECKPOINT. Ctrl-C, kill or scancel end it without one"
         )
     return found

@@ -23,8 +23,8 @@ from taskgraph.watch.record_place import RECORD, RecordPlace
 
 JOB = click.argument("job", required=False)
 JOB_HELP = (
-    "JOB is the name of a job that runs on this machine, the place of its checkpoints, or its record. Without it, the "
-    "jobs of this machine count, and those at TASKGRAPH_CHECKPOINT and TASKGRAPH_RECORD."
+    "JOB is the name of a job that runs on this machine, the place of its checkpoints, or its record. Default: the "
+    "jobs of this machine, and those at TASKGRAPH_CHECKPOINT and TASKGRAPH_RECORD."
 )
 
 POLL_S = 0.2
@@ -186,7 +186,7 @@ def find_job(text: str | None, *, running: bool = False) -> Found:
     if len(jobs) > 1:
         raise click.ClickException(f"there are several jobs, so name one: {_listed(jobs)}")
     if running and not jobs[0].runs:
-        raise click.ClickException(f"{printable(jobs[0].record.name)} does not run: it has {jobs[0].record.state}")
+        raise click.ClickException(f"{printable(jobs[0].record.name)} is not running: it has {jobs[0].record.state}")
     return jobs[0]
 
 

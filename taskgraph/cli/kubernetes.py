@@ -94,8 +94,8 @@ def kubernetes() -> None:
 @_option("--memory", "SIZE", spelling.memory, "Memory of each pod, its snapshots included, such as 8Gi.")
 @_option("--shm-size", "SIZE", spelling.memory, "Limit of /dev/shm, which has the snapshots. Default: --memory.")
 @_count("--gpus", 0, "GPUs of each pod.", least=0)
-@click.option("--gpu-resource", default="nvidia.com/gpu", show_default=True, help="What the cluster calls a GPU.")
-@click.option("--torch", is_flag=True, help="Set the variables of torchrun.")
+@click.option("--gpu-resource", default="nvidia.com/gpu", show_default=True, help="Name of the cluster's GPU resource.")
+@click.option("--torch", is_flag=True, help="Set the environment variables of torchrun.")
 @_count("--backups", None, "Copies of each task's state in other pods. Default: 1.", least=0)
 @_option("--volume", "CLAIM", _existing, f"ReadWriteMany claim for checkpoints, mounted at {VOLUME}.")
 @click.option("--checkpoint", metavar="URL", help="Where checkpoints go: a URL, or a directory of the volume.")
@@ -110,9 +110,11 @@ def kubernetes() -> None:
 @click.option(
     "--patience",
     type=Seconds(0, math.inf),
-    help="Wait for a missing pod before shrinking. Default: 0; with GPUs 'forever'.",
+    help="How long to wait for a missing pod before shrinking. Default: 0; with GPUs 'forever'.",
 )
-@click.option("--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch after so long without a step.")
+@click.option(
+    "--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch the job if no step ends within this time."
+)
 @click.option("--name", help="Name of the Job, and of its checkpoints. Default: that of the driver.")
 @_option("--namespace", "NAME", _existing, "Namespace. Default: that of kubectl.")
 @_option("--env", "NAME=VALUE", _pair, "Variable for all ranks. May be repeated.", multiple=True)
@@ -207,7 +209,7 @@ def _checkpoint(place: str | None, *, has_volume: bool) -> str | None:
 @click.option("--torch", is_flag=True)
 @click.pass_context
 def pod(ctx: click.Context, /, **given: Any) -> None:
-    """Be one pod of the Job that ``taskgraph kubernetes manifest`` has printed."""
+    """Run as one pod of the Job that ``taskgraph kubernetes manifest`` has printed."""
     plan = PodPlan(program=program(ctx.obj), **given)
     try:
         status = run_pod(plan, say)

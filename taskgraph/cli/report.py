@@ -28,7 +28,7 @@ _LIBRARIES = ("jinja2", "matplotlib", "networkx", "scipy")
 def report(job: str | None, output: str | None) -> None:
     """Write one HTML file that shows how a run went.
 
-    It has the speed over time with failures, boundaries and checkpoints; the time of each rank; the largest variables;
+    It has the speed over time with failures, snapshots and checkpoints; the time of each rank; the largest variables;
     the tasks on their hosts; and the graph of a graph program. A browser opens it without a server or a network.
     """
     render, found = _renderer(), find_job(job)

@@ -52,15 +52,18 @@ def _read_spares(ctx: click.Context, param: click.Parameter, value: str) -> int 
 ULFM = click.option(
     "--ulfm/--no-ulfm",
     default=None,
-    help="Survive a death in place, or by a new launch. Default: in place, unless that costs a fast network.",
+    help="When a rank dies, go on with the others (ULFM), or relaunch all. "
+    "Default: ULFM, unless it would disable a fast network.",
 )
-TORCH = click.option("--torch", is_flag=True, help="Set the variables of torchrun, and bind no rank to cores.")
+TORCH = click.option(
+    "--torch", is_flag=True, help="Set the environment variables of torchrun, and do not bind ranks to cores."
+)
 LAUNCHER = click.option(
     "--launcher",
     type=click.Choice(["mpirun", "srun"]),
     default="mpirun",
     show_default=True,
-    help="What starts the ranks. With srun each death takes a new launch.",
+    help="What starts the ranks. With srun, the job is relaunched whenever a rank dies.",
 )
 
 
@@ -79,25 +82,36 @@ LAUNCHER = click.option(
     default="0",
     metavar="K|NAMES",
     callback=_read_spares,
-    help="Keep the last K hosts, or those with these names, to take the place of others.",
+    help="Reserve the last K hosts, or the named ones, to replace hosts that fail.",
 )
 @click.option(
     "--min-ranks",
     type=click.IntRange(1),
-    help="Let tg.steps go on with as few ranks when hosts with GPUs are lost. Sets TASKGRAPH_OTHER_RANKS.",
+    help="Fewest ranks with which tg.steps continues when hosts with GPUs are lost. Sets TASKGRAPH_OTHER_RANKS.",
 )
-@click.option("--no-replace", is_flag=True, help="Do not launch the job again only to make it faster.")
+@click.option(
+    "--no-replace", is_flag=True, help="Do not relaunch a running job to replace lost ranks or to use new hosts."
+)
 @click.option(
     "--hang-timeout",
     metavar="TIME",
     type=Seconds(),
-    help="After so long without a step, print the stacks and launch the job again. Seconds, or such as 10m.",
+    help="If no step ends within this time, print the stacks and relaunch. Seconds, or such as 10m.",
 )
 @click.option("--checkpoint", metavar="PLACE", help="Path or URL of the checkpoints. Sets TASKGRAPH_CHECKPOINT.")
-@click.option("--record", metavar="FILE.json|DIR", help="Keep the record of the run there. Sets TASKGRAPH_RECORD.")
+@click.option(
+    "--record",
+    metavar="FILE.json|DIR",
+    help="File or directory for the record that 'taskgraph report' reads. Sets TASKGRAPH_RECORD.",
+)
 @click.option("--requeue", is_flag=True, help="Let Slurm queue the job again after a stop, but not after scancel.")
 @TORCH
-@click.option("--stop-after", metavar="TIME", type=Seconds(), help="Stop with a checkpoint after: 90s, 2h.")
+@click.option(
+    "--stop-after",
+    metavar="TIME",
+    type=Seconds(),
+    help="Write a checkpoint and stop after this time, such as 90s or 2h.",
+)
 @ULFM
 @LAUNCHER
 @click.option("--dry-run", is_flag=True, help="Print the hosts and the launch line, and do nothing.")
@@ -235,7 +249,7 @@ def _described(launch: Launch) -> Iterator[str]:
         ranks = "a spare" if host in launch.spare_hosts else _counted(launch.first.ranks_of.get(host, 0), "rank")
         yield f"{host}: {ranks} on {_counted(slots, 'slot')}, from {launch.origin}"
     if launch.without_ulfm:
-        yield f"each death takes a new launch: {launch.without_ulfm}"
+        yield f"if a rank dies, the job is relaunched: {launch.without_ulfm}"
 
 
 def _counted(count: int, noun: str) -> str:

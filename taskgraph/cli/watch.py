@@ -52,7 +52,7 @@ def status(job: str | None, as_json: bool) -> None:
 def top(job: str | None, once: bool, all_ranks: bool, host: str | None, as_json: bool) -> None:
     """Follow one job: its step and speed, what each rank does, and which one keeps the others waiting.
 
-    The shares of a rank are those of about the last half minute. Press q to leave.
+    The percentages cover about the last half minute. Press q to leave.
     """
     from taskgraph.cli import view
 

@@ -62,7 +62,7 @@ def _mpi(facts: Facts) -> Said:
         yield f"{facts.mpi}; no kill was tried, for lack of etcd"
     elif facts.survival_problem:
         yield facts.mpi
-        remedy = "mend what it names, or try --no-ulfm, with which a job is launched again after each death"
+        remedy = "fix the cause that it names, or try --no-ulfm, which relaunches a job whenever a rank dies"
         yield Problem("error", f"a job has not survived a kill: {facts.survival_problem}", remedy)
     else:
         how = f"by a new launch ({facts.without_ulfm})" if facts.without_ulfm else "in place"

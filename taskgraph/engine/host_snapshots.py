@@ -117,7 +117,7 @@ class HostSnapshots:
         if taken is Refusal.HELD and writer.wrote(boundary, generation):
             return  # the fast path wrote it, and then failed to write that of another task
         if isinstance(taken, Refusal):
-            raise self._refused(taken, f"the snapshot of task {task} at boundary {boundary} was not saved")
+            raise self._refused(taken, f"snapshot {boundary} of task {task} was not saved")
         self._taken[task][boundary, generation] = taken
 
     def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
@@ -148,7 +148,7 @@ class HostSnapshots:
         if found is None or isinstance(content, Refusal):
             raise self._refused(
                 content if isinstance(content, Refusal) else Refusal.GONE,
-                f"task {snapshot.task} cannot be restored to boundary {snapshot.boundary}",
+                f"task {snapshot.task} cannot be restored from snapshot {snapshot.boundary}",
             )
         replica.load(content, self._slots.table.calls_done(found.slot), from_file=False)
         self._resumed[snapshot.task] = found
@@ -226,7 +226,7 @@ class HostSnapshots:
         if not isinstance(stored, Refusal):
             writer.prepare(None)
         elif stored is not Refusal.HELD:
-            what = f"the copy of the snapshot of task {snapshot.task} at boundary {snapshot.boundary} was not stored"
+            what = f"the copy of snapshot {snapshot.boundary} of task {snapshot.task} was not stored"
             raise self._refused(stored, what)
         return True
 

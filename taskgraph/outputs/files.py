@@ -197,7 +197,7 @@ class OutputFiles:
         own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
         if why_not and own == self._launch and self._can_resume:  # one rank speaks for all
-            log.warning("not all files go back after a failure: %s", why_not)
+            log.warning("not all files are rolled back after a failure: %s", why_not)
         born = -meet("at the start of the journal", -(_start_of_process() // 1000)) * 1000  # a number has 53 bits
         self._new_journal = self._places.new_name(self._launch, meet("at its name", self._places.command), born)
         if not resumes:
@@ -247,7 +247,7 @@ class OutputFiles:
         # A journal whose name does not say when it was born does not say whether it is finished either.
         if any(os.path.exists(one / "finished") or not born_of(one.name) for one in self._places.journals()):
             journal.previous.begin()
-            say(f"what this run overwrites of the finished one is kept in {shown(journal.previous.directory)}")
+            say(f"files of the finished run that this one overwrites are kept in {shown(journal.previous.directory)}")
         for logs in map(ChangeLogs, self._places.starts()):
             journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
 
@@ -272,7 +272,7 @@ class OutputFiles:
         remedy = "open it with 'a' if tg.resuming() else 'w'"
         for path in unseen:
             if not self._config.outputs:
-                log.warning("%s stays open across steps, and does not go back: %s", path, remedy)
+                log.warning("%s stays open across steps, and is not rolled back: %s", path, remedy)
             elif self._can_resume:
                 better = "list it in outputs=" if sees_all else "start the job by 'taskgraph run'"
                 why = "open across steps in a library whose writes are not recorded"
@@ -379,7 +379,7 @@ class OutputFiles:
             self._hold()
         if recorder.settings.failures:
             remedy = "Start the job in a directory that has room, or say outputs=False"
-            note_gap(Gap(HOME, "a directory that cannot be written, so output files do not go back", remedy))
+            note_gap(Gap(HOME, "a directory that cannot be written, so output files cannot be rolled back", remedy))
         return self.mark
 
     def _shared(self) -> tuple[str, ...]:
@@ -492,7 +492,7 @@ class OutputFiles:
             reopened = connect_restored(moved)
             if others := [path for path, is_back in reopened.items() if not is_back and path not in stay]:
                 self.report.warn(
-                    f"a step had left {listed(others)} open, which has not gone back: it goes on at its end"
+                    f"a step had left {listed(others)} open, which was not rolled back: writes continue at its end"
                 )
             if unopened := self._held.not_open_again(mark.positions, names) - reopened.keys():
                 self.report.warn(

@@ -112,4 +112,7 @@ class JournalLeader:
             journal.keep_previous(journal.logs.spans(), self._config.outputs_limit_mb << 20)
             (journal.directory / "finished").touch()
             if journal.previous.clear_out():
-                say(f"what this run has changed of the previous one is kept in {shown(journal.previous.directory)}")
+                say(
+                    f"files of the previous run that this one has changed are kept in "
+                    f"{shown(journal.previous.directory)}"
+                )

@@ -49,7 +49,7 @@ class FileReport:
             if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED):
                 self.warn(f"these files may differ from those of an undisturbed run: {paths} ({why})")
             else:
-                self.warn(f"these files do not go back, and may differ from an undisturbed run: {paths} ({why})")
+                self.warn(f"these files are not rolled back, and may differ from an undisturbed run: {paths} ({why})")
         files = {path: why for path, why in files.items() if why != reasons.CACHE}
         if files and not (journal is not None and _is_stored(files, journal.directory)):
             self._unsaid |= files
@@ -89,7 +89,7 @@ def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
     passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
     if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
         stash = journal.stash.directory
-        kept = f"; what that took away is in {shown(stash)}" if stash.exists() else ""
+        kept = f"; the removed content is in {shown(stash)}" if stash.exists() else ""
         say(f"undid the later changes to {listed(undone)}{kept}")
 
 

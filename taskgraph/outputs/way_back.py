@@ -68,7 +68,10 @@ def go_back(
         with suppress(OSError):  # they may have the only copy of what the code before the loop has removed
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
-        say(f"the journal cannot be used: {error}. What it has kept is in {shown(journal.stash.directory)}")
+        say(
+            f"the journal for rolling back output files cannot be used: {error}. What it has kept is in "
+            f"{shown(journal.stash.directory)}"
+        )
         return UndoOutcome()
     tell_of_undo(plan, journal)
     # A file that another writer has changed in an earlier launch must not seem to lack only its copy.

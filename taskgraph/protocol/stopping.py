@@ -136,7 +136,7 @@ class Stop:
         """
         if self._locate(boundary) is None:
             if self.is_repeated:
-                ending = Ending(status=1, message="the job was told to end again, and has no state to save")
+                ending = Ending(status=1, message="the job was told to end a second time, and has no state to save")
                 return StopOrder(StopAction.END, ending)
             return StopOrder(StopAction.GO_ON, news=None if is_there else self._news(None, now))
         if newest is None or newest.boundary < boundary:
@@ -174,7 +174,8 @@ class Stop:
         """Return the ending of the job after a second request, if its last state cannot be written."""
         resumes = "resumes from the last checkpoint" if newest is not None else "starts from the beginning"
         message = (
-            f"the job was told to end again: {why}; its last state could not be written, and the next run of this name "
+            f"the job was told to end a second time: {why}; its last state could not be written, and the next run of "
+            f"this name "
             f"{resumes}"
         )
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)

@@ -230,7 +230,7 @@ class RankControl:
 
     def fenced(self, by: Rank) -> None:
         """Exit at once. If etcd is away, this message is how a rank learns that it was declared dead."""
-        log.warning("this rank leaves: rank %d reports that its generation is over", by)
+        log.warning("this rank exits: rank %d reports that the job has moved on without it", by)
         exit_now(0)
 
     def left(self) -> None:

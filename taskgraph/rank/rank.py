@@ -170,8 +170,8 @@ def _warn_of_slow_network(site: Site) -> None:
     is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
     if is_unasked and (device := lost_to_ulfm(fast_devices(), None)) is not None:
         log.warning(
-            "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and "
-            "survives a death by a new launch",
+            "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
+            "the job if a rank dies",
             device,
         )
 

@@ -40,7 +40,7 @@ def speed_plot(record: Record) -> Markup | None:
                 marker = _mark_event(panels[0], event.kind, start, stop)
             plot.explain(marker, _tooltip(event, record.position.unit))
         if boundaries:
-            panels[1].set(ylabel="a boundary", ylim=(0, 1.2 * max(event.cost_s for event in boundaries) or 1))
+            panels[1].set(ylabel="a snapshot", ylim=(0, 1.2 * max(event.cost_s for event in boundaries) or 1))
             panels[1].yaxis.set_major_formatter(FuncFormatter(lambda seconds, _: words.duration(seconds)))
         panels[-1].set(xlabel=f"{unit}s of running", xlim=(0, 1.01 * end_s / unit_s))
         plot.figure.align_ylabels()

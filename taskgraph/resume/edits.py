@@ -335,7 +335,7 @@ class Merge:
         taken = self._shown([path for path in self._changed if path not in conflicts])
         taken = [path for path in taken if path not in self._settings or not self._counts_steps(path)]
         kept = [
-            f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} counts"
+            f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} is kept"
             for path in self._shown(conflicts)
             if path in now
         ]

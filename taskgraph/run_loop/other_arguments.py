@@ -63,7 +63,7 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
         if copy is None and restored.get(name) != new.variables[name]:
             raise Unkeepable(
                 name,
-                "set before the loop, but outside of the function, and begins otherwise with other arguments: "
+                "set before the loop, but outside of the function, and starts differently with other arguments: "
                 f"{differ}. Make it within the function",
             )
         if copy is None:
@@ -73,7 +73,7 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
         elif new.variables[name][1] != form:
             parts = _parts_to_replace(name, old.objects, new.objects, objects)
             if not parts:
-                raise Unkeepable(name, f"changed by the loop, and begins otherwise with other arguments: {differ}")
+                raise Unkeepable(name, f"changed by the loop, and starts differently with other arguments: {differ}")
             state.fill_parts(copy, parts)
     state.assign_copies(new_values)
 

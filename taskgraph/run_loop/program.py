@@ -170,8 +170,8 @@ class Program:
         if new := [one for one in paths if f"time in {one}" not in self._warned_of]:
             self._warned_of.update(f"time in {one}" for one in new)
             log.warning(
-                "the checkpoint has brought back a time of an earlier run in %s, so a difference to the clock is not "
-                "the time that the job has run: add up the durations of the steps instead, and stop before a time "
+                "the checkpoint has restored a timestamp of an earlier run in %s, so subtracting it from the clock "
+                "does not give the running time: add up the durations of the steps instead, and stop before a time "
                 "limit by SIGUSR1",
                 ", ".join(new[:5]) + (f" and {len(new) - 5} more" if new[5:] else ""),
             )

@@ -264,7 +264,8 @@ def _check_program(steps: TaskSteps, mark: Mark) -> None:
 
 _CHANGED = "; if the program has changed since the checkpoint was written, start it afresh with resume='never'"
 _ENDED = (
-    "task {} has ended before it reached the loop in which it was: the code before a loop runs again after a failure, "
+    "task {} has ended before it reached the loop in which it was saved: the code before a loop runs again after a "
+    "failure, "
     "and must do the same, although files that the loop has written exist now"
 )
 _OTHERWISE = (

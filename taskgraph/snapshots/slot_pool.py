@@ -140,7 +140,8 @@ class SlotPool:
         index = self._table.add(self._task, self._slots.owner)
         if index < 0:
             raise UsageError(
-                f"no slot is free for task {self._task}: all {self._table.capacity} slots of this host are in use; "
+                f"no snapshot slot is free for task {self._task}: all {self._table.capacity} slots of this host are in "
+                f"use; "
                 "run fewer tasks on it"
             )
         return index

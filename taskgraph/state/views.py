@@ -61,7 +61,9 @@ def reduce_memoryview(value: object) -> Reduced | None:
     except (TypeError, ValueError):
         is_same = False
     if not is_same:
-        raise pickle.PicklingError("a memoryview that has gaps, or another form than its object: use a NumPy array")
+        raise pickle.PicklingError(
+            "a memoryview that is not contiguous, or has another shape or format than its object: use a NumPy array"
+        )
     return _memoryview, arguments
 
 

@@ -55,7 +55,9 @@ class _Process:
         if self.session is None and is_job_running():
             raise UsageError("tg.steps is used within tg.run or a Job: there the loop is `for step in comm.steps(n)`")
         if threading.current_thread() is not threading.main_thread():
-            raise UsageError(f"tg.steps is used in the thread {threading.current_thread().name}: it needs the main one")
+            raise UsageError(
+                f"tg.steps is used in the thread {threading.current_thread().name}: use it in the main thread"
+            )
         add_package_of(function_in(frame))
         if self.session is None:
             self._start(frame, options)
@@ -131,7 +133,7 @@ class Steps(Generic[T]):
         if frame is None:
             raise UsageError(
                 "tg.steps must be what a for loop iterates over: anything in between, such as enumerate or zip, would "
-                "begin anew after a failure. Put it within: `for i, batch in tg.steps(enumerate(loader))`"
+                "begin anew after a failure. Move that inside: `for i, batch in tg.steps(enumerate(loader))`"
             )
         return self._run(frame)
 

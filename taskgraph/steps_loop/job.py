@@ -98,7 +98,7 @@ class _Reporter(Reporter):
         if self.job.has_kept_steps:
             super().survived(ledger, position)
         else:
-            again = "all made again after the last failure, since none had been saved"
+            again = "all repeated after the last failure, since none had been saved"
             self._print(notice(f"{position.done} steps, {again}; {ledger.lost_s:.2f} s of time lost"))
 
     def failed(self, ending: Ending) -> None:

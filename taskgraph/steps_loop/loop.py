@@ -50,7 +50,7 @@ _MANY, _MUCH = 10, 256 << 20
 """So many runs of one loop get a warning, or two whose copies have so many bytes."""
 _EACH_A_COPY = (
     "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
-    "If a loop lies around it, let that iterate over tg.steps too"
+    "If it is inside another loop, use tg.steps for that one too"
 )
 _INSTEAD = "Or make such an object within each step, or give a single one to tg.scratch"
 _KEEP = "Or list all that has to be saved, in keep=[...]"
@@ -325,7 +325,7 @@ class Loop:
         if self._start_of_items and self._session.meetings.rank == 0:
             log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
         if mark.last_item and self._items.last and mark.last_item not in (self._items.last, self._items.last_as_saved):
-            why = f"drawn again, and item {mark.step} is another one than the first time"
+            why = f"drawn again, and item {mark.step} differs from the first run's"
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
     def _restore(self, mark: Mark, moves: list[Relocation]) -> Mark:

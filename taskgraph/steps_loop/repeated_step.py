@@ -29,7 +29,7 @@ MOST_NAMES = 5
 
 _NOT_COMPARED = "the repeated steps could not be compared with their first run"
 _ADVICE = (
-    "These follow from state that is not saved, unless the step uses random numbers without a seed, or messages in a "
+    "They depend on state that is not saved, unless the step uses random numbers without a seed, or messages in a "
     "varying order. 'taskgraph check' helps to find that state"
 )
 
@@ -119,7 +119,7 @@ class RepeatedStep:
         if has_note:
             self._before = excerpts()
         elif not was_paused:
-            self._say(f"{_NOT_COMPARED}: none had ended, or their notes are lost")
+            self._say(f"{_NOT_COMPARED}: no step after the snapshot had finished, or its values are lost")
         return bool(has_note)
 
     def compare(self, step: str, excerpts: Excerpts, habits: Habits) -> str | None:

@@ -443,8 +443,8 @@ class Session:
                 self.verdict.share()
         if rank == -first:
             log.warning(
-                "on rank %d the code before the loop gives other values than the first time, and the saved ones "
-                "count: %s. To take a new value, list its name in scratch",
+                "on rank %d the code before the loop gives other values than the first time, and the saved values take "
+                "precedence: %s. To use a new value, list its name in scratch=",
                 rank,
                 "; ".join(self.stale[:10]),
             )
@@ -647,6 +647,6 @@ def _raise(error: Exception) -> NoReturn:
 
 
 _ENDED_EARLY = (
-    "the program has ended before it reached the loop in which it was: the code before a loop runs again after a "
+    "the program has ended before it reached the loop in which it was saved: the code before a loop runs again after a "
     "failure, and must do the same, although files that the loop has written exist now"
 )

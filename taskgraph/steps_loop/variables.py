@@ -219,7 +219,8 @@ class Variables(LoopState):
                 found = [one for one in found if one.holder is not None]
             elif not found:
                 raise UsageError(
-                    f"keep[{at}] is a {type(value).__name__} that no variable leads to, or none that is read later: "
+                    f"keep[{at}] is a {type(value).__name__} that is not reachable from any variable that is read "
+                    f"later: "
                     "give it a name, or keep the object that has it"
                 )
             for slot in found:

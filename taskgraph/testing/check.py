@@ -168,7 +168,8 @@ class Check:
             steps = min(self.plan.steps, first.steps) // 2
             if not steps:
                 raise TaskgraphError(
-                    f"the program has no state to check: it ends before a boundary, after {first.steps} {first.unit}s. "
+                    f"the program has no state to check: it ends before its first snapshot, after {first.steps} "
+                    f"{first.unit}s. "
                     "A loop over range is not protected"
                 )
             directory = Path(self.plan.directory, "shorter")

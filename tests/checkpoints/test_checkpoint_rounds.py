@@ -262,7 +262,7 @@ def test_trouble_is_told_and_goes_when_its_cause_does(there, tmp_path, caplog):
     there.hear()
     there.passes()
     (said,) = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert said.startswith("NO CHECKPOINT of boundary 5: ")
+    assert said.startswith("NO CHECKPOINT of snapshot 5: ")
     assert "the newest complete checkpoint is none; the next attempt is in 5 s" in said
     (tmp_path / "store").unlink()
     there.now += 6
@@ -493,7 +493,7 @@ def test_without_a_checkpoint_the_job_goes_on_and_it_is_tried_again(there, tmp_p
         there.passes()
         there.hear()
     assert endings == []
-    assert "NO CHECKPOINT of boundary 3" in caplog.text
+    assert "NO CHECKPOINT of snapshot 3" in caplog.text
     (tmp_path / "store").unlink()
     there.run_to(4)
     assert there.boundary == 4

@@ -168,7 +168,7 @@ def test_a_store_that_cannot_be_read_at_the_start_is_refused_and_later_a_warning
     with pytest.raises(tg.TaskgraphError, match="cannot list"):
         job(tmp_path / "file" / "store").start()
     assert job(tmp_path / "file" / "store", checkpoint_every=4, resume="never").start() == 0
-    assert "NO CHECKPOINT of boundary 4" in caplog.text
+    assert "NO CHECKPOINT of snapshot 4" in caplog.text
     assert right == RESULTS
 
 
@@ -299,7 +299,7 @@ def test_a_signal_does_not_end_a_job_whose_checkpoint_cannot_be_written(tmp_path
     monkeypatch.setattr(Node, "committed", lambda self, epoch: epoch == 3 and os.kill(os.getpid(), signal.SIGTERM))
     (tmp_path / "file").touch()
     assert job(tmp_path / "file" / "store", resume="never").start() == 0
-    assert "NO CHECKPOINT of boundary" in caplog.text
+    assert "NO CHECKPOINT of snapshot" in caplog.text
     assert right == RESULTS
 
 

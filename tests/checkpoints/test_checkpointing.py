@@ -218,7 +218,7 @@ def test_a_full_disk_is_a_loud_warning_and_not_the_end_of_the_job(job):
     job.url = f"full://{job.url}"
     env = job.env() | {"FILES": "5"}
     done = job.mpirun.run(FULL, ranks=2, args=[EPOCHS, 0.03], env=env, ulfm=True, timeout_s=LIMIT_S)
-    assert re.search(r"NO CHECKPOINT of boundary \d+: rank \d: .*No space left.*The job goes on", done.stderr), done
+    assert re.search(r"NO CHECKPOINT of snapshot \d+: rank \d: .*No space left.*The job goes on", done.stderr), done
     assert_right(done, EPOCHS)
 
 
@@ -236,5 +236,5 @@ def test_a_store_that_cannot_be_written_to_is_a_loud_warning_and_not_the_end_of_
     job.url = tmp_path / "file" / "store"
     done = job.run(resume="never")
     assert "NO CHECKPOINTS for now: " in done.stderr
-    assert re.search(r"NO CHECKPOINT of boundary 5: .*the newest complete checkpoint is none", done.stderr), done
+    assert re.search(r"NO CHECKPOINT of snapshot 5: .*the newest complete checkpoint is none", done.stderr), done
     assert_right(done, EPOCHS)

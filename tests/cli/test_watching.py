@@ -82,7 +82,7 @@ def test_a_job_is_watched_saved_and_stopped_from_a_login_node_and_its_record_goe
         done = job.finish(LIMIT_S)
     assert seen["step"] <= int(saved[1]) <= int(stopped[1]) and done.status == 75, done
     assert re.search(r"taskgraph: .* in all: \d+ % computing", done.stderr), done
-    assert "does not run: it has stopped" in command("save", store).output
+    assert "is not running: it has stopped" in command("save", store).output
 
     (tmp_path / "hurry").touch()
     with supervised(arguments, ranks=4, program=PROGRAM, env=env, options=["--record", str(kept)]) as job:
@@ -109,7 +109,7 @@ def test_under_mpirun_top_and_the_closing_lines_name_a_slow_rank_and_no_other(ki
     assert (seen["stragglers"] or {"ranks": []})["ranks"] == slow
     assert re.findall(r"rank (\d) on host \S+ keeps the others waiting", done.stderr) == list(map(str, slow)), done
     assert re.search(r"s in all: \d+ % computing, \d+ % waiting, \d+ % saving\n", done.stderr), done
-    assert refused.exit_code == 1 and "has no place for checkpoints" in refused.output
+    assert refused.exit_code == 1 and "has no checkpoint location" in refused.output
 
 
 @pytest.mark.soak
@@ -119,7 +119,7 @@ def test_the_record_and_the_progress_line_go_on_after_a_relaunch(kind, tmp_path,
     with supervised([kind, ENDLESS, "--tasks", 3], ranks=3, program=PROGRAM, env=env) as job:
         before = top_when(name, lambda seen: seen["step"] > 40)
         kill_launcher(job)
-        job.wait_for_line("this has cost a pause of", LIMIT_S)
+        job.wait_for_line("the failure has cost a pause of", LIMIT_S)
         after = top_when(name, lambda seen: seen["failures"] and seen["step"] > before["step"])
         job.wait_for_line(rf"(?:step|epoch) [1-9]\d\d+ of {ENDLESS}", LIMIT_S)
         job.kill(signal.SIGTERM)

@@ -18,7 +18,7 @@ ONLY_TCP = {"UCX_TLS": "tcp,self"}  # the hosts share a kernel, which UCX takes 
 def test_on_a_network_that_ulfm_cannot_use_a_job_survives_by_a_new_launch(submit, options):
     job = submit(ring(*options, ms=0), *THREE, env={**ONLY_TCP, "TASKGRAPH_FAULTS": "kill rank=1 epoch=60"})
     assert job.finish() == "COMPLETED" and job.results() == undisturbed(), job.text()
-    assert job.text().count("the job survives a death by a new launch: ULFM does not work with pml") == 1
+    assert job.text().count("if a rank dies, the job is relaunched: ULFM does not work with pml") == 1
     assert job.resumed()[0] >= 59
 
 
@@ -33,6 +33,6 @@ def test_with_a_fast_network_a_job_goes_without_ulfm_and_mpirun_with_it_warns(la
         assert job.finish() == "COMPLETED" and job.results() == undisturbed(), job.text()
         plain = submit([*MPIRUN, "--with-ft", "ulfm", sys.executable, str(RING), "3", "3", "0"], "--nodes=3")
         assert plain.finish() == "COMPLETED", plain.text()
-    assert "by a new launch: with --ulfm messages would take TCP in place of Omni-Path (hfi1_0)" in job.text()
+    assert "relaunched: with --ulfm messages would take TCP in place of Omni-Path (hfi1_0)" in job.text()
     assert job.resumed()[0] >= 59
     assert plain.text().count("with --with-ft ulfm messages take TCP in place of Omni-Path") == 1

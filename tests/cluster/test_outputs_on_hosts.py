@@ -38,5 +38,5 @@ def test_a_host_falls_silent(lab, submit):
     job.wait_for_line("^step 90$")
     lab.power_off("n2")
     assert job.finish() == "COMPLETED", job.text()
-    assert "undid the later changes" in job.text() and "do not go back" not in job.text(), job.text()
+    assert "undid the later changes" in job.text() and "are not rolled back" not in job.text(), job.text()
     np.testing.assert_equal(contents(home / "found"), contents(home / "expected"))

@@ -87,7 +87,7 @@ def test_a_rank_that_is_cut_off_from_etcd_hears_over_mpi_that_it_is_dead(mpirun)
     keeper = int(job.wait_for_line(r"keeper (\d+)", LIMIT_S)[1])
     try:
         job.wait_for_line("its host fell silent", LIMIT_S)
-        job.wait_for_line("this rank leaves: rank 0 reports that its generation is over", LIMIT_S)
+        job.wait_for_line("this rank exits: rank 0 reports that the job has moved on without it", LIMIT_S)
     finally:
         os.kill(keeper, signal.SIGCONT)
     done = job.finish(LIMIT_S)

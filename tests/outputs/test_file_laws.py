@@ -497,7 +497,7 @@ def test_a_fresh_start_keeps_what_it_overwrites_of_the_finished_run(tmp_path):
     (previous,) = (tmp_path / HOME / "previous").iterdir()
     kept = {str(path.relative_to(previous)): path.read_text() for path in previous.rglob("*") if path.is_file()}
     assert kept == {"log": "0 old\n1 old\n2 old\n", "frames/0": "old\n", "last": "old"}
-    assert f"is kept in {HOME}/previous/" in done.stderr
+    assert f"are kept in {HOME}/previous/" in done.stderr
 
 
 @pytest.mark.soak

@@ -71,7 +71,7 @@ def test_random_changes_with_kills_end_with_the_tree_of_an_undisturbed_run(tmp_p
     done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert "undid the later changes" in done.stderr
-    assert "do not go back" not in done.stderr
+    assert "are not rolled back" not in done.stderr
 
 
 @pytest.mark.soak
@@ -169,7 +169,7 @@ def test_calls_and_markers_stay_and_what_is_undone_is_kept(tmp_path, ranks):
     assert (tmp_path / "only the first time").read_text() == "a result\n"
     assert kept(tmp_path) == b"5 False\n"
     assert done.stderr.count(f"is in {HOME}/undone/") == 1
-    assert "do not go back" not in done.stderr
+    assert "are not rolled back" not in done.stderr
 
 
 @pytest.mark.soak
@@ -226,7 +226,7 @@ def test_a_copy_of_a_run_works_on_its_own_files(tmp_path):
     assert found == {f"frame{at}": lines(at) for at in (5, 6, 7)} | dict.fromkeys(
         ("log", "held", "more"), lines(*range(8))
     )
-    assert "do not go back" not in done.stderr
+    assert "are not rolled back" not in done.stderr
 
 
 @pytest.mark.soak

@@ -32,7 +32,7 @@ def killed_twice(folder, before, step, after, ranks=1, **env):
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert done.stderr.count("at step 5") == 1, done
     assert "NOT PROTECTED" not in done.stderr
-    assert not [line for line in done.stderr.splitlines() if "do not go back" in line and "a cache" not in line]
+    assert not [line for line in done.stderr.splitlines() if "are not rolled back" in line and "a cache" not in line]
 
 
 def test_compressed_files_a_database_and_a_mapped_array(tmp_path):

@@ -50,7 +50,7 @@ def adds_up_its_steps(comm, folder):
 )
 def test_each_resumed_run_warns_once_of_the_times_from_before_the_loop(tmp_path, caplog, program, names):
     def named():
-        found = re.findall("brought back a time of an earlier run in (.*), so a difference", caplog.text)
+        found = re.findall("restored a timestamp of an earlier run in (.*), so subtracting", caplog.text)
         caplog.clear()
         return sorted(name for one in found for name in one.split(", "))
 

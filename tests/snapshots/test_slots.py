@@ -746,7 +746,7 @@ def test_a_string_that_outgrows_the_memory_is_that_error(host, monkeypatch):
 def test_a_table_that_is_full_is_an_error(shared):
     slots = SlotDir.create(shared / "small", capacity=4)
     SnapshotWriter(slots, 0, Form((8,), 0, 0))
-    with pytest.raises(UsageError, match="no slot is free for task 1: all 4 slots of this host"):
+    with pytest.raises(UsageError, match="no snapshot slot is free for task 1: all 4 slots of this host"):
         SnapshotWriter(slots, 1, Form((8,), 0, 0))
     assert slots.table.others(1) == []
 

@@ -92,4 +92,4 @@ def test_a_job_says_so_if_ended_loops_would_fill_the_memory(tmp_path, epochs, ru
     """
     done = run(write(tmp_path, source), ranks=None)
     assert done.status == 0, done
-    assert ("let that iterate over tg.steps too" in done.stderr) == is_told, done
+    assert ("use tg.steps for that one too" in done.stderr) == is_told, done

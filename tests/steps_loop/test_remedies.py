@@ -86,7 +86,7 @@ def test_one_launch_names_all_parts_and_each_of_its_lines_mends_the_program(tmp_
 def test_the_timers_of_a_library_are_not_warned_of_and_a_value_of_the_program_is(tmp_path):
     script = script_in(tmp_path, "solver, pid = solvers.Solver(), os.getpid()", "solver.total += bool(pid)")
     _, second = stopped_and_resumed(script, env=ENV)
-    assert re.search(r"the saved ones count: pid is \d+, not \d+\. To take", second.stderr), second
+    assert re.search(r"the saved values take precedence: pid is \d+, not \d+\. To use", second.stderr), second
 
 
 def test_a_job_that_has_saved_no_step_speaks_of_no_survived_failure_and_no_complete_checkpoint(tmp_path):
@@ -97,7 +97,7 @@ def test_a_job_that_has_saved_no_step_speaks_of_no_survived_failure_and_no_compl
     """
     killed = run(write(tmp_path / "killed", source))
     assert killed.status == 0, killed
-    assert "3 steps, all made again after the last failure, since none had been saved" in killed.stderr
+    assert "3 steps, all repeated after the last failure, since none had been saved" in killed.stderr
     failed = run(write(tmp_path / "failed", source), ranks=None, checkpoint="saved", env={"FAILS": ""})
     assert "no step is saved" in failed.stderr, failed
     assert not re.search("survived|is complete|so far is saved", killed.stderr + failed.stderr)

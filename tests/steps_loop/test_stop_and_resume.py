@@ -48,7 +48,7 @@ def test_a_stopped_job_goes_on_with_as_many_ranks(tmp_path):
     done = run(script, checkpoint="saved")
     assert (done.status, done.stdout) == (0, "[10. 10. 10.]\n"), done
     assert "goes on at step 4" in done.stderr
-    assert done.stderr.count("the saved ones count: began is") == 1
+    assert done.stderr.count("the saved values take precedence: began is") == 1
 
 
 def test_an_edit_applies_and_a_finished_loop_gets_more_steps(tmp_path):

@@ -177,7 +177,7 @@ def test_the_saved_values_count_unless_they_are_scratch(tmp_path):
     done = run(write(tmp_path, source))
     first, second, last = (line.split() for line in done.stdout.splitlines())
     assert (first[1], second[1], last) == ("False", "True", [first[2], "False", "True"])
-    assert re.search(r"the saved ones count: pid is \d+, not \d+\. To take a new value", done.stderr)
+    assert re.search(r"the saved values take precedence: pid is \d+, not \d+\. To use a new value", done.stderr)
 
 
 @pytest.mark.soak
@@ -210,7 +210,7 @@ def test_an_active_request_puts_the_boundary_off(tmp_path):
         say(mine)
     """
     done = survives(tmp_path, source, "step 3")
-    assert re.search(r"cannot be saved now.*request is .* a message is on its way", done.stderr)
+    assert re.search(r"cannot be saved now.*request is .* a message is still in flight", done.stderr)
 
 
 @pytest.mark.soak

@@ -200,7 +200,7 @@ def test_a_pickle_does_not_vouch_for_a_handle_or_for_a_view_into_its_object(tmp_
 
 def test_a_plain_loop_around_the_loop_gets_one_warning(tmp_path):
     source = "for epoch in range(15):\n    for batch in tg.steps(1):\n        pass"
-    assert run(write(tmp_path, source), ranks=None).stderr.count("let that iterate over tg.steps too") == 1
+    assert run(write(tmp_path, source), ranks=None).stderr.count("use tg.steps for that one too") == 1
 
 
 OWN_HANDLER = """

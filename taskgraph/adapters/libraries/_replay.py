@@ -14,7 +14,7 @@ from taskgraph.adapters import Unsaved, is_of_program, not_protected
 from taskgraph.adapters.loaders import Batching, batching_of, checksum_of_item
 from taskgraph.state.register import Marker, register
 
-_SAME_BATCHES = "Let the batches follow from seeded generators, and from nothing that the steps change"
+_SAME_BATCHES = "Make the batches depend only on seeded generators, not on anything that the steps change"
 
 
 _GENERATORS = torch.Generator, np.random.Generator, np.random.RandomState, random.Random
@@ -179,7 +179,7 @@ class Epoch:
         self._set(now)
         self._numbers.restore(numbers)
         if last_batch not in (0, self.last_batch):
-            why = "drawn again, and the last one before the saved step is another one than the first time"
+            why = "drawn again, and the last one before the saved step differs from the first run's"
             not_protected("the sequence of the trainer's batches", why, _SAME_BATCHES)
 
     def _random(self) -> tuple[Any, ...]:

@@ -13,7 +13,7 @@ from taskgraph.adapters import CannotCopy, Kind, Reduced, declare, imported
 def _refuse_active(request: Any) -> None:
     is_persistent = type(request).__name__ == "Prequest"
     if request and not (is_persistent and request.Get_status()):
-        raise CannotCopy("a message is on its way from one step into the next: wait for this request within its step")
+        raise CannotCopy("a message is still in flight at the end of a step: wait for this request within its step")
 
 
 class _Request(Kind):

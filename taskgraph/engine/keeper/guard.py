@@ -103,7 +103,8 @@ class KeeperGuard:
             return self.EVERY_S  # the first keeper is still starting
         if self._left == 0:
             log.error(
-                "the keeper of this host keeps dying and is not restarted any more; see %s",
+                "taskgraph's monitor process on this host (the keeper) keeps dying and is not restarted any more; see "
+                "%s",
                 self._directory.log,
             )
             return math.inf
@@ -126,7 +127,7 @@ class KeeperGuard:
             return
         if locked is None:
             return  # another rank is starting the keeper
-        log.warning("the keeper of this host has died: restarting it")
+        log.warning("taskgraph's monitor process on this host (the keeper) has died: restarting it")
         self._left -= 1
         self._starting = (locked, now + self.START_S)
         _spawn(self._directory)

@@ -175,7 +175,9 @@ class Leader:
                 )
                 self._leave()
         elif self._supervisor is not None and running is not None and running.computes:
-            self._say("all pods end" if why is PodStop.ALL_LEAVE else "a pod ends whose state no other has")
+            self._say(
+                "all pods end" if why is PodStop.ALL_LEAVE else "a pod ends, and no other pod has a copy of its state"
+            )
             self._is_stopping = True
             self._supervisor.receive(signal.SIGTERM)
 

@@ -51,7 +51,7 @@ class Aftermath:
         try:
             return first_failure(collect_failures(self._launch, running.plan, attempt))
         except TaskgraphError as error:
-            self._say(f"the hosts do not tell on which one the launch has failed: {error}")
+            self._say(f"it is not known on which host the launch has failed: {error}")
             return None
 
     def leave_out_broken(self, attempts: Sequence[EndedAttempt], last: Running) -> None:

@@ -284,7 +284,7 @@ class Launch:
             return "--launcher srun" if self.uses_srun else "--no-ulfm"
         if self._shows_steps:
             return "the program uses tg.steps"
-        return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 goes on after a death"
+        return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 can continue when a rank dies"
 
     def command(
         self, plan: Plan, *, is_again: bool = False, needs: ProgramNeeds = OF_TASKS, errand: Sequence[str] = ()

@@ -106,7 +106,7 @@ class Supervisor:
             self._install_handlers(undo)  # before the launch runs other programs
             attempt = replace(attempt, first_ranks=attempt.first_ranks or self._launch.first.ranks)
             if self._launch.for_network:
-                self._say(f"the job survives a death by a new launch: {self._launch.for_network}")
+                self._say(f"if a rank dies, the job is relaunched: {self._launch.for_network}")
             if (allocation := self._launch.allocation) is not None and len(allocation.slots) > 1:
                 undo.enter_context(sweeping(allocation.slots, attempt.supervisor_id, self._launch.environ))
             while True:
@@ -326,9 +326,7 @@ class Supervisor:
             )
         if wish.stop and not (wish.end or self._has_said_early or attempt.latest_job().outcome(0).reached):
             self._has_said_early = True
-            self._say(
-                "the program has not come to a loop over tg.steps or to a job, so it goes on until it can be saved"
-            )
+            self._say("the program has not reached a tg.steps loop or a job yet, so it runs on until it can be saved")
         if wish.ends(stopping=stopping) and self._ended_at is None:
             self._end_launcher()
 

@@ -235,6 +235,8 @@ def _wait_for_hosts(coordinator: EtcdCoordinator, hosts: set[Host], timeout_s: f
             deadline, fewest = time.monotonic() + timeout_s, len(missing)
         elif time.monotonic() > deadline:
             names = ", ".join(sorted(missing))
-            raise CoordinatorError(f"the keepers of {names} did not connect to etcd within {timeout_s:.1f} s")
+            raise CoordinatorError(
+                f"taskgraph's monitor processes on {names} did not connect to etcd within {timeout_s:.1f} s"
+            )
         time.sleep(0.005)
     return view

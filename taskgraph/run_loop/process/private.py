@@ -307,7 +307,7 @@ class PrivateValues:
                     one.kind.fill(one.value, content)
             except Exception as error:
                 raise UsageError(
-                    f"{one.path} lies outside of the function, and cannot go back to what it was: {error}. Make it "
+                    f"{one.path} lies outside of the function, and cannot be restored: {error}. Make it "
                     "within the function"
                 ) from error
 

@@ -48,7 +48,7 @@ def fork_waiter() -> None:
     try:
         _outcome.obstacle = obstacle_to_ulfm(environ, _program()) or _fork_with_ulfm()
     except (OSError, UsageError) as error:
-        _outcome.obstacle = Obstacle(f"its waiter cannot start ({error})")
+        _outcome.obstacle = Obstacle(f"the process that monitors a rank cannot start ({error})")
 
 
 def is_plain_launch() -> bool:

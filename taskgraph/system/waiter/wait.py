@@ -49,7 +49,7 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
         with closing(PmixClient(library)) as client:
             is_lost = stage is Stage.IN_JOB and _report_death(client)
     except (OSError, AttributeError) as error:
-        say(f"the job ends with a rank whose waiter cannot reach mpirun ({error}): start it with --with-ft ulfm")
+        say(f"a rank has ended, and mpirun cannot be told ({error}), so the job ends: start it with --with-ft ulfm")
         _end_with(status or 1)
     if is_lost and status <= 0:  # else the ranks were told to exit with the status of their job
         how = f"killed by signal {-status} ({signal.strsignal(-status)})" if status else "exited with status 0"

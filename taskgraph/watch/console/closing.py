@@ -31,8 +31,8 @@ def long_boundary(event: Event, record: Record) -> str:
     line = notice(f"saving the state at {where} took {duration(event.cost_s)}")
     largest = ", ".join(f"{printable(one.name)} ({size(one.nbytes)})" for one in record.variables[:3])
     advice = {
-        "tg.steps": "Name what the next step does not need in scratch=",
-        "tg.run": "Mark what the next step does not need by tg.scratch",
+        "tg.steps": "List those that the next step does not need in scratch=",
+        "tg.run": "Pass those that the next step does not need to tg.scratch",
         "graph": "Protect only what a later epoch needs",
     }
     return f"{line}; the largest variables are {largest}. {advice[record.kind]}" if largest else line
@@ -44,4 +44,4 @@ def cost_of_relaunch(event: Event, record: Record) -> str:
     again = f", and the {record.position.unit}s up to about {reached} run again" if reached > event.step else ""
     if again and event.where:
         again = f", and the work from {printable(event.where)} on is done again"
-    return notice(f"this has cost a pause of {duration(event.cost_s)}{again}")
+    return notice(f"the failure has cost a pause of {duration(event.cost_s)}{again}")
