@@ -49,9 +49,12 @@ def test_the_guide_to_graphs_names_the_linkages_of_a_topology(topology, tasks):
     assert len(re.findall(r"`([-+\w]+)`", row[1])) >= min(len(topology.linkages(tasks)), 5)
 
 
-def test_the_program_of_the_guide_to_graphs_prints_what_the_guide_shows(mpirun):
-    done = mpirun.run(first_block(GRAPHS, "python"), ranks=4)
-    assert done.stdout == first_block(GRAPHS, "console").splitlines(keepends=True)[-1], done
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("heading", ["# Graph programs", "## Neighbors"])
+def test_a_program_of_the_guide_to_graphs_prints_what_the_guide_shows(mpirun, heading):
+    section = GRAPHS[GRAPHS.index(heading) :]
+    done = mpirun.run(first_block(section, "python"), ranks=4)
+    assert done.stdout == first_block(section, "console").splitlines(keepends=True)[-1], done
 
 
 @pytest.mark.soak_except(0)
