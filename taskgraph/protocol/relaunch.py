@@ -22,6 +22,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.ids import Epoch, Host, TaskId
@@ -103,6 +104,9 @@ class EndedAttempt:
         Whether all ranks did, and connected to each other.
     boundary
         The boundary that the job started or resumed from. None: it did not get that far.
+    position
+        Where in its loops a program with `taskgraph.steps` has resumed, or empty. A loop that resumes at its end takes
+        a boundary there again, so two boundaries may have the same position.
     working
         The tasks whose code ranks of this machine ran when they ended.
     job
@@ -139,6 +143,7 @@ class EndedAttempt:
     reached: bool
     met: bool = False
     boundary: Epoch | None = None
+    position: str = ""
     working: frozenset[TaskId] = frozenset()
     job: int = 0
     ending: Ending | None = None
@@ -271,8 +276,9 @@ def _has_met(attempt: EndedAttempt) -> bool:
 def _fruitless(attempts: Sequence[EndedAttempt]) -> int:
     """Return the number of relaunches at the end of the list that resumed no later than an earlier attempt."""
     count, furthest = 0, _at(attempts[0])
-    for attempt in attempts[1:]:
-        count = count + (not attempt.lost_host) if _at(attempt) <= furthest else 0
+    for before, attempt in pairwise(attempts):
+        is_stuck = _at(attempt) <= furthest or attempt.position == before.position != ""
+        count = count + (not attempt.lost_host) if is_stuck else 0
         furthest = max(furthest, _at(attempt))
     return count
 

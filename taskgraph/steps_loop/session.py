@@ -404,6 +404,8 @@ class Session:
                 self.other_ranks.make_calls()
         self.steps_before, self.saved, self._state = self.saved.earlier_steps, None, self._state.emptied()
         self.watched.is_on_its_way_back = False
+        if (attempt := SupervisedAttempt.of(self.job.config.supervised)) is not None:
+            attempt.arrived(str([self.steps_before, len(self.marks), *(loop.count.step for loop in self.loops)]))
         if self.meetings.rank == 0:
             say(f"the program goes on at {self._where()}")
         self._warn_of_stale()

@@ -129,6 +129,10 @@ class SupervisedAttempt:
         """Record at which boundary this attempt resumed, and why there."""
         self._write("resumed", json.dumps([boundary, why]))
 
+    def arrived(self, position: str) -> None:
+        """Record where in its loops a program with `taskgraph.steps` has resumed."""
+        self._write("arrived", position)
+
     def ended(self, ending: Ending) -> None:
         """Record how the job ended. Only the first call has an effect."""
         self._write("ended", ending.encode().decode())

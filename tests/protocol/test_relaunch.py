@@ -36,6 +36,11 @@ def test_what_the_framework_said_counts_and_not_the_status_of_the_launcher(statu
     assert after([attempt(status=status, survived=True, ending=Ending(status=said))], 5) == Done(said)
 
 
+def test_a_later_boundary_at_the_same_position_of_a_loop_is_no_progress():
+    assert isinstance(after([attempt(boundary=at, position="end") for at in range(4)], 9), GiveUp)
+    assert isinstance(after([attempt(boundary=at, position=str(at // 3)) for at in range(4)], 9), Relaunch)
+
+
 def test_the_task_that_ran_at_the_end_of_each_attempt_is_named():
     attempts = [attempt(boundary=3, working=frozenset(tasks)) for tasks in ([1], [0, 2], [2], [1, 2])]
     given_up = after(attempts, 9)

@@ -242,3 +242,14 @@ def test_with_the_default_pacing_a_script_goes_on_at_an_earlier_boundary(tmp_pat
     (step,) = re.findall(r"goes on at step (\d+)", done.stderr)
     assert int(step) <= 500  # which one depends on the speed of the machine
     assert files_in(tmp_path / "protected") == files_in(tmp_path / "plain")
+
+
+@pytest.mark.soak
+def test_a_program_that_is_always_killed_after_its_loop_is_given_up(tmp_path):
+    source = """
+        for step in tg.steps(3):
+            pass
+        os.kill(os.getpid(), signal.SIGKILL)
+    """
+    done = run(write(tmp_path, source), ranks=1)
+    assert (done.status, "3 relaunches in a row made no progress" in done.stderr) == (137, True), done

@@ -141,6 +141,7 @@ class Attempt(SupervisedAttempt):
             reached=self._file("reached").exists(),
             job=self.job,
             boundary=self.resumed_at()[0],
+            position=read_note(self._file("arrived")),
             ending=self._ending(),
             loss=read_note(self._file("lost")),
             survived=self._file("survived").exists(),

@@ -107,7 +107,7 @@ class ConversionReport:
             return "differs between the old ranks"
         if self._old == 1:
             return "changed by the loop, and one rank cannot show whether all should have the same"
-        return "changed by the loop, and does not begin as it did"
+        return "the loop has changed it, and the code before the loop now gives it another first value"
 
     def _suggestion(self, forms: tuple[Sequence[str], Sequence[str]] | None) -> str:
         """Return the rule that the shapes of an array prove, or else a gap for the user to fill."""
