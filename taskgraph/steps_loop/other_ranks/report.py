@@ -24,7 +24,7 @@ Shapes = Mapping[str, tuple[Sequence[str], Sequence[str]]]
 _NAMED = 12
 _FEW = 3
 """So many items of a list or a dictionary are refused one by one."""
-_NUMBERS = "the same number on each rank; if it counts for one rank, give it a rule"
+_NUMBERS = "the same number on each rank (if it counts only the work of its own rank, give it a rule)"
 _LABELS = {
     ValueFate.SAVED: "as saved",
     ValueFate.AS_MADE: "as the code before the loop has made them",
