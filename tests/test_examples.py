@@ -119,6 +119,7 @@ def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
     env = {f"TASKGRAPH_{name.upper()}": value for name, value in {"faults": fault, **options}.items()}
     done = mpirun.run(script, ranks=4, env=env | {"OMP_NUM_THREADS": "1"}, timeout_s=240)
     assert (done.status, "takes over" in done.stderr) == (0, True), done
+    assert "NOT PROTECTED" not in done.stderr, done
     return done
 
 
@@ -158,6 +159,7 @@ def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_show
     assert (done.status, list(dict.fromkeys(printed))) == (0, shown), done  # the steps since a snapshot print twice
     assert printed.count(shown[0]) == 1
     assert re.search("goes on at step [1-9]", done.stderr), done
+    assert "NOT PROTECTED" not in done.stderr, done
 
 
 @pytest.mark.parametrize("path", ["examples/descent.py", "examples/steps/relax.py"])
