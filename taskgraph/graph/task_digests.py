@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -21,6 +22,7 @@ from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Entry, Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import is_data, kind_of, size_of_data
+from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.walk import Rules, walk
 from taskgraph.tasks.task import Task
 
@@ -87,6 +89,10 @@ class TaskDigests:
             if id(value) in SCRATCH_OBJECTS or (with_protected and self.is_protected(value))
         ]
 
+    def paths_of_files(self, name: str) -> set[str]:
+        """Return the paths within an attribute that lead to files which are open for writing."""
+        return {path for path, entry in self._entries(name, digests=False).items() if _is_output(entry.slot.value)}
+
     def of_all(self) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
         return {name: self.of_attribute(name) for name in attributes_of_task(self._task)}
@@ -104,6 +110,8 @@ class TaskDigests:
             return self._protected[id(value)][0]  # so that a name which switches between two of them has changed
         if id(value) in SCRATCH_OBJECTS:
             return 0
+        if _is_output(value):
+            return checksum(value.tell())
         if isinstance(value, Task | Future | np.memmap):  # a task is looked at itself; the others could take any time
             return 0
         if self.is_protected(value):
@@ -124,6 +132,10 @@ def protected_objects(replica: Replica) -> Iterable[object]:
 def digests_of(replica: Replica) -> TaskDigests:
     """Return what computes the checksums of a task."""
     return TaskDigests(replica.task, replica.arrays, protected_objects(replica))
+
+
+def _is_output(value: object) -> bool:
+    return isinstance(value, io.IOBase) and can_be_reopened(value)
 
 
 def _numbers_of(value: object) -> NDArray[Any] | None:

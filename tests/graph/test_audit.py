@@ -395,3 +395,17 @@ def test_the_record_has_the_findings_of_each_rank(mpirun, tmp_path):
     done = mpirun.run(FORGETFUL, ranks=2, env={"TASKGRAPH_RECORD": str(tmp_path / "run.json")})
     assert done.status == 0, done
     assert "self.steps of task 1 is carried" in (tmp_path / "run.json").read_text()
+
+
+@pytest.mark.parametrize("mode", ["w", "ab"])
+def test_a_file_that_epochs_write_to_is_named_with_on_commit(tmp_path, capsys, mode):
+    with open(tmp_path / "log", mode) as log:
+        line = b"loss\n" if "b" in mode else "loss\n"
+        assert job_with(lambda: log, lambda task: task.x.write(line)).start() == 0
+    assert re.search(r"NOT PROTECTED: self.x of task 0 is a file .*\s+Write by ctx.on_commit", capsys.readouterr().err)
+
+
+def test_a_file_that_is_scratch_or_not_written_is_not_named(tmp_path, findings):
+    with open(tmp_path / "unused", "w") as unused, open(tmp_path / "log", "w") as log:
+        assert findings(lambda: unused, lambda task: task.x.name) == []
+        assert findings(lambda: tg.scratch(log), lambda task: task.x.write("loss\n")) == []
