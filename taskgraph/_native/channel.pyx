@@ -752,9 +752,10 @@ cdef class EpochRunner:
             inbound.drop_value()
         for outbound in processor.outs:
             if outbound.last_put != self.number:
+                name = getattr(processor.compute, "__name__", "its function")
                 raise GraphError(
                     f"processor {processor.index} of task {processor.task} returned without a value in its out channel "
-                    f"{outbound.id}: put one value per epoch into every out channel",
+                    f"{outbound.id}: put one value per epoch into every out channel of {name}",
                     task=processor.task, epoch=self.number, channel=outbound.id,
                 )
         self.running = None

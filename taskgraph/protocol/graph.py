@@ -17,10 +17,11 @@ from taskgraph.ids import ChannelId, CollectiveId, Epoch, Tag, TaskId
 
 
 class Ends(NamedTuple):
-    """The channels of one processor."""
+    """The channels of one processor, and the name of its function, or empty."""
 
     ins: tuple[ChannelId | CollectiveId, ...]
     outs: tuple[ChannelId | CollectiveId, ...]
+    name: str = ""
 
 
 TaskGraph: TypeAlias = tuple[Ends, ...]
@@ -80,7 +81,7 @@ def _members(graphs: Mapping[TaskId, TaskGraph]) -> _Members:
     members: _Members = {}
     for task, graph in sorted(graphs.items()):
         for index, ends in enumerate(graph):
-            for side, channels in ends._asdict().items():
+            for side, channels in ("ins", ends.ins), ("outs", ends.outs):
                 for channel in channels:
                     if isinstance(channel, CollectiveId):
                         members.setdefault(channel, {"ins": {}, "outs": {}})[side][task] = index
@@ -146,11 +147,18 @@ def _check_order(
     try:
         TopologicalSorter(before).prepare()
     except CycleError as error:
-        raise _cycle(error.args[1][:-1], senders, receivers, epoch) from None
+        raise _cycle(error.args[1][:-1], graphs, senders, receivers, epoch) from None
+
+
+def _named(place: Place, graphs: Mapping[TaskId, TaskGraph]) -> str:
+    task, index = place
+    name = graphs[task][index].name
+    return f"processor {index} of task {task} ({name})" if name else f"processor {index} of task {task}"
 
 
 def _cycle(
     nodes: list[Place | CollectiveId],
+    graphs: Mapping[TaskId, TaskGraph],
     senders: Mapping[ChannelId, Place],
     receivers: Mapping[ChannelId, Place],
     epoch: Epoch,
@@ -168,9 +176,7 @@ def _cycle(
         channel = carried.get((here, after))
         first = first or channel
         by = f"channel {channel}" if isinstance(channel, ChannelId) else channel or "the order composed"
-        steps.append(
-            f"processor {here[1]} of task {here[0]} comes before processor {after[1]} of task {after[0]} by {by}"
-        )
+        steps.append(f"{_named(here, graphs)} comes before {_named(after, graphs)} by {by}")
     more = "; and so on" if len(steps) > _SHOWN else ""
     return GraphError(
         f"the processors wait for each other in a cycle: {'; '.join(steps[:_SHOWN])}{more}",

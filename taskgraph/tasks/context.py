@@ -303,7 +303,10 @@ class Context:
 
     def graph(self) -> TaskGraph:
         """Return the composition as a plain value. For the framework."""
-        return tuple(Ends(tuple(c.id for c in p.ins), tuple(c.id for c in p.outs)) for p in self._processors)
+        return tuple(
+            Ends(tuple(c.id for c in p.ins), tuple(c.id for c in p.outs), getattr(p.compute, "__name__", ""))
+            for p in self._processors
+        )
 
     def _ask(self, linkage: str) -> tuple[TaskId, ...]:
         if linkage not in self._linkages:

@@ -84,6 +84,11 @@ def test_a_message_names_the_first_steps_of_a_long_cycle():
     assert str(error_of(graphs)).count("comes before") == 10
 
 
+def test_a_cycle_has_the_names_of_its_functions():
+    graph = ends(ins="0>0")._replace(name="kick"), ends(outs="0>0")._replace(name="drift")
+    assert "processor 1 of task 0 (drift) comes before processor 0 of task 0 (kick)" in str(error_of({0: graph}))
+
+
 def test_a_number_and_its_text_are_different_tags():
     graphs = {
         0: (Ends((), (ChannelId(0, 1, 1),)),),
