@@ -252,4 +252,5 @@ def test_a_program_that_is_always_killed_after_its_loop_is_given_up(tmp_path):
         os.kill(os.getpid(), signal.SIGKILL)
     """
     done = run(write(tmp_path, source), ranks=1)
-    assert (done.status, "3 relaunches in a row made no progress" in done.stderr) == (137, True), done
+    assert done.status in (137, 9), done  # Open MPI, MPICH
+    assert "3 relaunches in a row made no progress" in done.stderr, done
