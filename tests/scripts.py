@@ -80,7 +80,9 @@ def start(script, *arguments, ranks=2, flags=(), cwd=None, env=None, within=(), 
 def run(script, *arguments, **options):
     """Run a script to its end. It must leave nothing behind."""
     with start(script, *arguments, **options) as job:
-        done = job.finish(LIMIT_S)
+        if job.wait(LIMIT_S):  # a process without a launcher that has died leaves the shared memory of MPICH behind
+            Path(f"/dev/shm/mpich_shm_{job.pid:x}_0").unlink(missing_ok=True)
+        done = job.finish(1.0)
     return dataclasses.replace(done, stdout=without_launcher(done.stdout))
 
 

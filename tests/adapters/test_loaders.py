@@ -78,7 +78,7 @@ def replace_workers(batches):
     [(Augmented, False, None, 0), (Augmented, True, 5, 0), (Remembering, False, None, 2), (Stream, False, None, 3)],
     ids=["random augmentations", "persistent workers and a break", "further state", "iterable"],
 )
-def test_new_workers_go_on_with_the_batches_of_pytorchs_own(capfd, dataset, is_persistent, most, reloads):
+def test_new_workers_go_on_with_the_batches_of_pytorchs_own(caplog, dataset, is_persistent, most, reloads):
     def loader():
         shuffle = dataset is not Stream
         return DataLoader(dataset(), batch_size=2, shuffle=shuffle, num_workers=2, persistent_workers=is_persistent)
@@ -92,7 +92,7 @@ def test_new_workers_go_on_with_the_batches_of_pytorchs_own(capfd, dataset, is_p
     finally:
         for one in filter(None, (ours._iterator, theirs._iterator)):
             one._shutdown_workers()
-    assert capfd.readouterr().err.count("batches again, because") == reloads
+    assert caplog.text.count("batches again, because") == reloads
 
 
 @pytest.mark.soak

@@ -176,8 +176,7 @@ def test_a_file_from_before_the_job_comes_back_when_a_step_that_has_replaced_it_
     ("kept", "why"), [(lines(4, 5), reasons.SHORTER), (lines("a note", *range(6)), reasons.DISTURBED)]
 )
 def test_an_edited_log_is_neither_filled_up_nor_cut_through(tmp_path, kept, why):
-    dies = "time.sleep(0.5), MPI.Finalize(), os._exit(1)"  # without a launcher, nobody removes the files of MPICH
-    body = f"{PUTS}\n        step == 5 and once('kill') and ({dies})"
+    body = f"{PUTS}\n        step == 5 and once('kill') and (time.sleep(0.5), os._exit(1))"
     script = write(tmp_path, f"{C_STREAM.replace('MODE', repr(b'a'))}\n    for step in tg.steps(8):\n{body}")
     options = PRELOADED | {"checkpoint_every": 5}
     assert run(script, checkpoint="saved", **options).status == 1
