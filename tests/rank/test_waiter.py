@@ -193,6 +193,9 @@ ONE_HOST = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
 )
 def test_ulfm_is_turned_on_only_for_a_graph_that_loses_no_network(tmp_path, monkeypatch, source, environ, reason):
     monkeypatch.setattr(obstacles, "fast_devices", lambda: [Device("hfi1_0", "Omni-Path")])
+    monkeypatch.delitem(
+        sys.modules, "mpi4py.MPI", raising=False
+    )  # an earlier test of this process may have started MPI
     (driver := tmp_path / "driver.py").write_text(f"import taskgraph as tg\n{source}\n")
     found = obstacles.obstacle_to_ulfm(ONE_HOST | environ, ["python", str(driver)])
     assert found is None if reason is None else reason in found.reason
