@@ -46,7 +46,9 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
             last = max(at for at, is_it in enumerate(is_of_program) if is_it)
             threads.append((any(is_ours(file) for file, _, _ in frames[last:]), lines))
     # The main thread comes last. It only waits in `taskgraph.run`, and is the program itself otherwise.
-    is_in_run = any(is_ours(file) and file.endswith("/run/api.py") for frames in stacks[-1:] for file, _, _ in frames)
+    is_in_run = any(
+        is_ours(file) and file.endswith("/run_loop/api.py") for frames in stacks[-1:] for file, _, _ in frames
+    )
     threads = (threads[:-1] or threads) if is_in_run else threads[-1:] + threads[:-1]
     texts = dict.fromkeys("\n".join([*lines, *[WAITS] * waits]) for waits, lines in threads)
     return "\n  and in another thread:\n".join(texts) or WAITS

@@ -193,7 +193,8 @@ def test_a_job_with_a_rank_that_hangs_is_launched_again_with_the_stacks_in_the_l
     assert done.status == 0 and results(done.stdout) == undisturbed(40), done
     assert re.search(r"the job has hung for \d s in step \d+\n", done.stderr), done
     assert re.search(r"rank 1:\n(  File .*\n)*  File .*strength.py.*, in hang\n", done.stderr), done
-    assert float(re.search(r"1 failure survived, (\S+) s of time lost", done.stderr)[1]) > 3
+    closing = re.search(r"(?:1 failure survived,|none had been saved;) (\S+) s of time lost", done.stderr)
+    assert closing and float(closing[1]) > 3, done  # the hang may come before the first snapshot of a step
 
 
 @pytest.mark.soak

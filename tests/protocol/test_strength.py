@@ -146,7 +146,7 @@ def test_stacks_have_only_the_threads_of_the_program_and_the_odd_one_first():
 
     def stack(*task):
         dump = "\n".join(
-            [thread("std", "ours", "std"), thread(*task, "ours", "std"), thread("ours/run/api.py", "main.py")]
+            [thread("std", "ours", "std"), thread(*task, "ours", "std"), thread("ours/run_loop/api.py", "main.py")]
         )
         return shorten(dump, lambda file: file.startswith("ours"), "std".__eq__)
 
