@@ -28,7 +28,7 @@ from taskgraph.snapshots.snapshot_writer import SnapshotWriter
 
 PR_SET_PDEATHSIG = 1
 NUMBERS = 20_000  # of the state: 160 kB
-MOST_MEMORY = 3 << 20  # of three slots with all that they have outgrown
+MOST_MEMORY = 4 << 20  # of the four slots that the test allows, with all that they have outgrown
 REPEATS = sys.argv[5:] == ["repeat"]
 STATE = np.zeros(NUMBERS)
 FORM = Form.of({"state": STATE} if REPEATS else {"state": STATE, "text": None})
