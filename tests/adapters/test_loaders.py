@@ -259,7 +259,8 @@ def test_a_loader_of_accelerate_goes_on_with_accumulated_gradients(tmp_path, ite
             train(batch, 15)
     say(comm.gather(seen), [one.tolist() for one in model.parameters()])
     """
-    done = survives(tmp_path, DATA + loop, "epoch 1, batch 4", flags=["--torch"], env={"TMPDIR": str(tmp_path)})
+    place = "epoch 1, batch 4" if items == "loader" else "epoch 1, step 4"  # no variable has the batch of a pair
+    done = survives(tmp_path, DATA + loop, place, flags=["--torch"], env={"TMPDIR": str(tmp_path)})
     assert "again, because" not in done.stderr
 
 
