@@ -35,7 +35,7 @@ WITH_BARS = """
             if batch == 2:
                 die_once()
             stop_at(4, batch)
-            time.sleep(0.3 * (batch > 3))
+            time.sleep(0.3 * (batch > 3))  # the ranks agree on the stop while they go on
 """
 IN_FILE = ["sh", "-c", 'exec "$@" 2>../log', "sh"]
 

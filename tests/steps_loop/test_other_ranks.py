@@ -146,7 +146,7 @@ def test_a_stop_within_the_conversion_loses_nothing(tmp_path, heat):
     def with_stop(olds):
         if comm.size == 3:
             stop_at(0, 0)
-            time.sleep(1)
+            time.sleep(1)  # so that the job hears of the stop before its first step
         return olds[0]
     """
     source = early.rstrip(" ") + HEAT.replace("RULES", SLABS + ' | {"time_": with_stop}')
