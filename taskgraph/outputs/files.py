@@ -582,6 +582,30 @@ class OutputFiles:
 
     # ---- the end ----
 
+    def leave_as_found(self, saved: OutputMark | None, meet: Meet) -> None:
+        """Undo what this launch has done to files, since it may not resume from a boundary. All ranks call this."""
+        recorder, name = self._recorder, "" if saved is None else saved.journal
+        self._held.find_all()
+        with suppress(UsageError):
+            self.flush()
+        if meet("before the files of a refused launch go back", bool(self._held.pinned)):
+            return  # what a process still writes to them at its exit cannot be kept away
+        if recorder is not None:
+            self._held.close_libraries()
+        with self._unrecorded():
+            if recorder is not None:
+                recorder.stop()
+                self._held.disconnect()
+            meet("when these files are closed", 0)
+            if recorder is not None and saved is not None and name:
+                journal = self._places.journal(name)
+                left = way_back.undo_refused(journal, self._places, self._is_named, self._launch, saved.stamp)
+                self.report.name(left, None)
+            meet("when they have gone back", 0)
+        if recorder is not None and self._places.start.exists():
+            recorder.record_start(self._places.start)
+        self.report.flush()
+
     def leave(self) -> None:
         """Note how this process leaves its files, since the job has stopped."""
         if self._recorder is not None:

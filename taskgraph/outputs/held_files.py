@@ -118,6 +118,10 @@ class HeldFiles:
         for name, tracker in libraries.trackers.items():
             if saved.runs.get(name) not in (None, tracker.current()):
                 tracker.leave()
+        self.close_libraries()
+
+    def close_libraries(self) -> None:
+        """Let the libraries close their files. All ranks call this."""
         for one in self.of_libraries:
             if one.close is not None:
                 one.close()
@@ -155,6 +159,12 @@ class HeldFiles:
                 offsets[one.fd] = one.offset
         self._runtimes.seek(offsets)
         return offsets
+
+    def disconnect(self) -> None:
+        """Let the streams write to nowhere."""
+        for one in descriptors(self._follows):
+            with suppress(OSError):  # another thread has closed it
+                one.connect(os.devnull, None)
 
     def make_missing(self, saved: Positions) -> list[str]:
         """Make the files anew that had a stream at a boundary, have one now, and are gone. Return their paths."""

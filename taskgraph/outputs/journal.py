@@ -28,13 +28,14 @@ from taskgraph.outputs.ownership import Ownership
 from taskgraph.outputs.plan import Surroundings, UndoPlan, plan_undo
 from taskgraph.outputs.previous_run import PreviousRun
 from taskgraph.outputs.put_back import TakenFiles
-from taskgraph.outputs.records import FACTS, LOOP, START, WITH_COPY, Change, DamagedJournal, decode, encode
+from taskgraph.outputs.records import FACTS, LOOP, MAKES, START, WITH_COPY, Change, DamagedJournal, decode, encode
 from taskgraph.outputs.stash import Stash
 from taskgraph.outputs.undo import StepRefused, Undoer
 
 HOME = ".taskgraph-outputs"
 """The directory of all journals, within the working directory."""
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
+_TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved")
 
 
 class Destination(NamedTuple):
@@ -270,11 +271,41 @@ class FileJournal:
     def undo_all(self, start: Path) -> dict[str, str]:
         """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
         changes = ChangeLogs(start).read_start()
-        now = Surroundings(self._status, bool, self._is_kept, undoes_all=True)
+        now = Surroundings(self._status, bool, self._is_kept, also_undone=_paths_of(changes))
         plan = plan_undo(Ownership(), [], [changes], now)
         self.directory.mkdir(parents=True, exist_ok=True)
         self._carry_out(plan, 0, ())
         return {path: why for path, why in plan.left.items() if why}
+
+    def undo_starts(self, starts: Sequence[Path], is_named: Callable[[str], bool], since: int) -> UndoPlan | None:
+        """Leave the files as some launches have found them that did not come to a step. The steps stay.
+
+        To append to somebody else's file is not undone. `since` is the stamp of the boundary that they were to resume.
+
+        Returns
+        -------
+        UndoPlan or None
+            None if only a resume can do this. Nothing was changed then.
+        """
+        records = [ChangeLogs(one).read_start() for one in starts]
+        own = _paths_of([one for start in records for one in start if one.phase == START and one.kind in _TAKES_OVER])
+        others = partial(claims, self.directory, since)
+        now = Surroundings(self._status, is_named, self._is_kept, self._is_copy(), claims=others, also_undone=own)
+        plan = plan_undo(self.logs.ownership(self.logs.spans(), is_strict=False), [], records, now)
+        if (self.directory / "plan").exists() or any(one.kind == "lift" for one in plan.steps):
+            return None
+        plan.facts, undone = [], _paths_of(plan.steps)
+        # After a kill, the next resume finds the rest of this plan as it would find that of another resume.
+        logs = [os.path.relpath(log, self.directory) for one in starts for log in one.glob("*.log")]
+        self._carry_out(plan, 0, logs, as_found=True)
+        (self.directory / "plan").unlink()
+        for directory, start in zip(starts, records, strict=True):
+            for _, copy in ChangeLogs(directory).copies():
+                os.unlink(copy)
+            # Without these records, what stays would seem to be the work of somebody else.
+            if rest := [one for one in start if undone.isdisjoint(one.paths) and one.kind not in WITH_COPY]:
+                ChangeLogs(directory).append(0, rest)
+        return plan
 
     def keep_destroyed(self, start: Path) -> list[str]:
         """Move into the stash what another launch has destroyed of the outputs. Return their paths."""
@@ -297,11 +328,11 @@ class FileJournal:
         plan.steps = [*steps[:older], *pending.steps, *steps[older:]]
         plan.left = pending.left | {path: why for path, why in plan.left.items() if why or path not in pending.left}
 
-    def _carry_out(self, plan: UndoPlan, segment: int, consumed: Sequence[str]) -> None:
+    def _carry_out(self, plan: UndoPlan, segment: int, consumed: Sequence[str], *, as_found: bool = False) -> None:
         """Store a plan in place of its logs, and add a dot to it for each step that is done."""
         pins = list(self.directory.glob("pin.*"))
         pinned, note_taken = {one.readlink() for one in pins}, partial(self.taken.note, segment)
-        undoer = Undoer(self.root, self.directory.parent, self.stash, pinned, note_taken)
+        undoer = Undoer(self.root, self.directory.parent, self.stash, pinned, note_taken, as_found)
         for record in plan.unused:
             undoer.keep_copy(record)
         self.logs.replace("plan", json.dumps([consumed, plan.steps, plan.facts, plan.left]).encode() + b"\n")
@@ -368,6 +399,10 @@ class FileJournal:
         """Return True unless the times of the files are known to be the original ones."""
         born = self.directory / "born"
         return not born.exists() or born.read_text() != str(born.stat().st_mtime_ns)
+
+
+def _paths_of(records: Sequence[Change]) -> set[str]:
+    return {path for one in records for path in one.paths}
 
 
 def _changed_files(records: Sequence[Change]) -> set[str]:

@@ -54,8 +54,8 @@ class Surroundings(NamedTuple):
     claims
         Returns those of some paths that others have a claim to, with the reasons. It also gets the paths that the
         processes of this launch have open.
-    undoes_all
-        Whether the code before the loop is undone for all files, and not only for the outputs of loops.
+    also_undone
+        The paths for which the code before the loop is undone, beside the outputs of loops.
     """
 
     status: consistency.Status
@@ -65,7 +65,7 @@ class Surroundings(NamedTuple):
     is_moved: bool = False
     half_undone: Collection[str] = ()
     claims: Callable[[set[str], set[str]], Mapping[str, str]] = lambda paths, held: {}
-    undoes_all: bool = False
+    also_undone: Collection[str] = ()
 
 
 @dataclass
@@ -164,7 +164,7 @@ class _History:
                 self.outputs.update(one.paths)
         starts = [_carried_out(one, now) for one in starts]
         start = [record for one in starts for record in one]
-        self.outputs.update(path for one in start if now.undoes_all for path in one.paths)
+        self.outputs.update(now.also_undone)
         _add_other_names(self.outputs, start)
         half_undone = set(now.half_undone)
         for path in list(self.after.files):

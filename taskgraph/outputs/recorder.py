@@ -118,6 +118,7 @@ class FileRecorder:
 
     def record_start(self, directory: Path | None) -> None:
         """Record the code before the loop. Without a directory nothing is kept, and the records stay in memory."""
+        self._library.tg_journal_forget()
         if directory is None:
             self._notes = self._library.tg_journal_make_memory()
         self.settings.directory = os.fsencode(directory or _name_of(self._notes))

@@ -33,6 +33,9 @@ class Undoer(NamedTuple):
         Files that a process has mapped, or cannot close. They get the old content, and keep their inode.
     on_complete
         Is told of a complete file that is about to be taken away: the step, and its place in the stash.
+    as_found
+        Whether the job does not go on. Then no program writes again what the code before the loop has written, and the
+        files need their old times: the journal would take a later one for the sign of another writer.
     """
 
     root: Path
@@ -40,25 +43,29 @@ class Undoer(NamedTuple):
     stash: Stash
     pinned: Container[Path] = ()
     on_complete: Callable[[Change, Path], None] = lambda step, place: None
+    as_found: bool = False
 
     def undo(self, step: Change) -> None:
-        """Undo one change. What the code before the loop has written again goes to no stash.
+        """Undo one change.
 
         Raises
         ------
         StepRefused, OSError
         """
-        path, copy, is_precious = self.root / step.path, self.journals / step.other, step.phase != START
+        path, copy, is_precious = self.root / step.path, self.journals / step.other, self._is_precious(step)
         match step.kind:
             case "open" | "size" | "rewrite" if step.offset >= 0 and _is_file(path):
                 self._cut(path, step)
+                if self.as_found:
+                    with suppress(PermissionError):  # only its owner may
+                        os.utime(path, ns=(path.stat().st_atime_ns, step.time))
             case "bytes" if _is_file(path):
                 if is_precious:
                     self.stash.keep(path, step.offset, step.size)
                 with copy.open("rb") as old, opened(path, writes=True) as file:
                     copy_bytes(old, step.at, file, step.offset, step.size)
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
-                if not is_precious:
+                if not is_precious or (self.as_found and not path.lstat().st_size):
                     path.unlink()
                 elif step.kind == "made" or step.offset or path.lstat().st_size:  # else it is a marker, as of a failure
                     self._take_away(path, step)
@@ -87,6 +94,10 @@ class Undoer(NamedTuple):
             with copy.open("rb") as old, self.stash.place(path, step.offset).open("wb") as part:
                 copy_bytes(old, step.at, part, 0, step.size)
 
+    def _is_precious(self, step: Change) -> bool:
+        """Return whether what a step takes away goes to the stash."""
+        return step.phase != START or self.as_found
+
     def _cut(self, path: Path, step: Change) -> None:
         size = path.stat().st_size
         if size < step.size:
@@ -97,7 +108,7 @@ class Undoer(NamedTuple):
             # An edit that has moved the content would make us cut through what earlier steps have written.
             if step.kind == "size" and step.at and fingerprint(file, step.size) != step.at:
                 raise StepRefused(reasons.DISTURBED)
-            if step.phase != START:
+            if self._is_precious(step):
                 self.stash.keep(path, step.size, size)
             file.truncate(step.size)
 

@@ -115,6 +115,21 @@ def go_back_early(
             shutil.rmtree(turn, ignore_errors=True)
 
 
+def undo_refused(
+    journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], launch: int, since: int
+) -> dict[str, str]:
+    """Undo the code before the loop of a launch that is refused. Return the files that stay, with the reasons.
+
+    One of the ranks that see the journal does this. If it fails, the next resume does.
+    """
+    with suppress(OSError):
+        (journal.directory / f"leader.{launch:x}").mkdir()
+        if (plan := journal.undo_starts(places.starts(), is_named, since)) is not None:
+            tell_of_undo(plan, journal)
+            return {str(journal.root / one.path): plan.left.get(one.path, "") for one in (*plan.steps, *plan.unused)}
+    return {}
+
+
 def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
     try:
         fcntl.lockf(lock, fcntl.LOCK_EX, 1, _UNDOES)  # only ranks that know of no common launch meet here

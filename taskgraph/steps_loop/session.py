@@ -193,6 +193,8 @@ class Session:
             from taskgraph.steps_loop.other_ranks.way_back import OtherRanks  # few launches need these modules
 
             self.other_ranks = OtherRanks(with_absolute_place(config), self.edit, self.meetings, self.job.rules)
+            with self.converting() as other_ranks:
+                other_ranks.refuse_other_case()
         self.loss_limit = LossLimit(config.max_lost_s, has_backups=config.backups > 0 and self._has_hosts)
         self._first_boundary = self._engine.epoch + (self.saved is None)
         if config.check_plan is not None:
@@ -504,6 +506,8 @@ class Session:
     def _end_job(self) -> None:
         with suppress(JobOver, ProgramFailed, SystemExit):
             status = status_of_program()
+            if self.saved is not None and self.other_ranks is not None and self.other_ranks.has_refused:
+                self.files.leave_as_found(self.saved.outputs, self._meet_for_files)
             if self._checked is not None and not status and self.saved is None:
                 self._checked.end()
             if self.handlers.has_left and getattr(sys, "last_value", None) is None:

@@ -12,6 +12,7 @@ import taskgraph as tg
 from taskgraph.state.layouts import checked_rules
 from taskgraph.steps_loop.other_ranks.exchange import indices_of
 from tests import scripts
+from tests.programs.random_files import tree
 from tests.scripts import files_in, run
 
 CHANGES = [(2, 3), (4, 2), (2, 1)]
@@ -195,6 +196,7 @@ def test_particles_in_lists_are_refused_and_go_on_by_a_function_with_whole_files
     before = files_in(folder)
     refused = resumed(folder / "script.py", new, 1)
     assert "other_ranks={'moves': ..., 'particles': ...}" in refused.stderr, refused
+    assert files_in(folder) == before
     done = resumed(write(folder, PARTICLES.replace("RULES", '{"particles": dealt, "moves": "sum"}')), new)
     assert done.stdout == expected != "", done
     first = int(re.search(r"goes on at step (\d+)", done.stderr)[1])
@@ -209,6 +211,87 @@ def test_particles_in_lists_are_refused_and_go_on_by_a_function_with_whole_files
     numbers = [number for lines in logs for _, number in lines]
     assert len(set(numbers)) == len(numbers)
     assert (folder / "log.0").read_bytes() == (plain.parent / "log.0").read_bytes()
+
+
+WRITES_FIRST = """
+    import atexit, gzip, shutil
+    import h5py
+
+    if comm.rank == 0:
+        shutil.rmtree("frames", ignore_errors=True)
+        os.mkdir("frames")
+        if os.path.exists("table"):
+            os.rename("table", "table.old")
+        with open("settings", "w") as settings:
+            print(comm.size, "ranks", file=settings)
+    comm.Barrier()
+    own, packed, data = [comm.rank], gzip.open(f"{comm.rank}.gz", "wt"), h5py.File(f"{comm.rank}.h5", "w")
+    notes, table = open(f"notes.{comm.rank}", "a"), open("table" if comm.rank == 0 else os.devnull, "w")
+    print("a header that waits in a buffer", file=notes)
+    atexit.register(print, "the end", file=table)
+    with open(f"log.{comm.rank}", "w") as log:
+        print("of", comm.size, "ranks", file=log)
+        for step in tg.steps(8, other_ranks=RULES):
+            stop_at(2, step)
+            own.append(comm.rank)
+            data[str(step)] = step
+            for file in (log, packed, notes, table):
+                print(step, file=file)
+            with open(f"frames/{step}.{comm.rank}", "w") as frame:
+                print(step, file=frame)
+    packed.close()
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("old", "new", "words"), [(2, 3, []), (2, 1, []), (2, 3, ["another case"])])
+def test_a_refusal_leaves_the_files_as_it_has_found_them(tmp_path, old, new, words):
+    script = write(tmp_path, WRITES_FIRST.replace("RULES", "True"))
+    stopped(script, old)
+    before = files_in(tmp_path), tree(tmp_path / "frames")
+    for _ in range(2):
+        refused = run(script, *words, ranks=new, checkpoint="saved")
+        assert refused.status == 1, refused
+        assert ("another case" if words else "{'own': ...}") in refused.stderr, refused
+        assert (files_in(tmp_path), tree(tmp_path / "frames")) == before, refused
+    kept = {one.name: one.read_bytes() for one in tmp_path.glob(".taskgraph-outputs/undone/*/*@*")}
+    assert kept["settings@0"] == b"%d ranks\n" % new
+    done = resumed(write(tmp_path, WRITES_FIRST.replace("RULES", '{"own": "own"}')), new)
+    assert "may differ" not in done.stderr, done
+    assert (tmp_path / "log.0").read_text().split() == ["of", "2", "ranks", *map(str, range(8))]
+    assert len(list(tmp_path.glob("frames/*.0"))) == 8
+
+
+DIES_IN_UNDO = """
+    def die_in_undo(point, subject, undone=itertools.count(1)):
+        if point == "undone" and next(undone) == STEPS:
+            die_once(rank=0)
+
+    tg.trace.hook = die_in_undo
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("steps", [2, 8, 14])
+def test_a_kill_while_a_refusal_puts_files_back_loses_nothing(tmp_path, steps):
+    stopped(write(tmp_path, WRITES_FIRST.replace("RULES", "True")), 2)
+    dying = "\n    import itertools" + DIES_IN_UNDO.replace("STEPS", str(steps)) + WRITES_FIRST.replace("RULES", "True")
+    refused = run(write(tmp_path, dying), ranks=1, checkpoint="saved")
+    assert list(tmp_path.glob("once.*")), refused
+    done = resumed(write(tmp_path, WRITES_FIRST.replace("RULES", '{"own": "own"}')), 2)
+    assert "may differ" not in done.stderr, done
+    for rank in range(2):
+        assert (tmp_path / f"log.{rank}").read_text().split() == ["of", "2", "ranks", *map(str, range(8))]
+    assert len(list(tmp_path.glob("frames/*"))) == 16
+
+
+@pytest.mark.soak
+def test_a_refusal_without_the_command_puts_back_the_files_of_python(tmp_path):
+    source = WRITES_FIRST.replace('h5py.File(f"{comm.rank}.h5", "w")', "{}").replace("RULES", "True")
+    stopped(write(tmp_path, source), 2)
+    before = files_in(tmp_path), tree(tmp_path / "frames")
+    refused = resumed(tmp_path / "script.py", None, 1)
+    assert (files_in(tmp_path), tree(tmp_path / "frames")) == before, refused
 
 
 def test_without_the_option_the_command_refuses_before_the_program_runs(tmp_path):

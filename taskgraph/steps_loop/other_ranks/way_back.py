@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Container, Mapping
 from functools import partial
+from typing import NoReturn
 
 from taskgraph.checkpoints.candidates import ask
 from taskgraph.checkpoints.file import WAITING
@@ -39,12 +40,15 @@ class OtherRanks:
     rules
         Those of the user.
 
+    Attributes
+    ----------
+    has_refused
+        Whether all ranks have raised an error which says that they do not go on.
+
     Raises
     ------
     CheckpointError
         The checkpoint cannot be read.
-    UsageError
-        It may be that of another case.
     """
 
     def __init__(self, config: Config, edit: Edit, meetings: Meetings, rules: Mapping[str, Rule]) -> None:
@@ -60,12 +64,22 @@ class OtherRanks:
         self._positions: list[str] = []
         self._batches: tuple[int, int] | None = None
         self._arrived_at = math.inf
-        _refuse_other_case(edit)
+        self.has_refused = False
+
+    def refuse_other_case(self) -> None:
+        """Raise `UsageError` if inputs differ. What they have changed cannot be told from what the ranks have."""
+        edit = self._edit
+        own = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
+        if not edit.is_forced and (inputs := self._meetings.allreduce(own, lambda some, others: some or others)):
+            self._refuse(
+                f"the checkpoint is of another number of ranks, and perhaps of another case: {'; '.join(inputs)}. Give "
+                "this job another name=, or go on with the new values by resume='changed'"
+            )
 
     def restore(self, state: Variables, mark: Mark, place: int, unread: Collection[str], drawn: Drawn) -> Mark:
         """Restore a loop, given the mark of the template and how many loops come before it. Return the new mark."""
         if Start.decode(mark.start).values is None:
-            raise UsageError(
+            self._refuse(
                 f"the checkpoint has format 2, which only {self._old} ranks can resume from: do that, and stop again"
             )
 
@@ -82,7 +96,7 @@ class OtherRanks:
         conversion = Conversion(state, self._meetings, self._old, self._new, self._rules)
         mark = conversion.run(mark_of, unread, drawn, self._report)
         if mark.step is None:  # the code behind a loop that has ended would work with what it has got
-            self._refuse()
+            self._refuse_values()
         return mark
 
     def with_position(self, mark: Mark, items: Items) -> Mark:
@@ -119,14 +133,18 @@ class OtherRanks:
     def arrive(self, beats: int) -> None:
         """Say what has become of the values, at the saved step and before any file goes back. Raises UsageError."""
         self._arrived_at = beats
-        self._refuse()
+        self._refuse_values()
         if self._meetings.rank == 0:
             say(self._report.listing(self._rules))
         self.say()
 
-    def _refuse(self) -> None:
+    def _refuse_values(self) -> None:
         if refusal := self._report.refusal(self._rules):
-            raise UsageError(refusal)
+            self._refuse(refusal)
+
+    def _refuse(self, why: str) -> NoReturn:
+        self.has_refused = True
+        raise UsageError(why)
 
     def say(self) -> None:
         """Say where the epochs go on that have not been told of yet."""
@@ -147,13 +165,3 @@ class OtherRanks:
         with self._store.open_task(self._manifest, rank) as reader:
             parts = reader.head.parts
             return bytes(reader.read(parts.index(WAITING))) if WAITING in parts else b"", reader.head.made
-
-
-def _refuse_other_case(edit: Edit) -> None:
-    """Raise `UsageError` if inputs differ. What they have changed cannot be told from what the ranks have."""
-    inputs = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
-    if inputs and not edit.is_forced:
-        raise UsageError(
-            f"the checkpoint is of another number of ranks, and perhaps of another case: {'; '.join(inputs)}. Give "
-            "this job another name=, or go on with the new values by resume='changed'"
-        )
