@@ -168,8 +168,9 @@ class Merge:
         if changed := [path for path in changed if not self._counts_steps(path)]:
             raise Unkeepable(
                 "the checkpoint",
-                f"perhaps of another case: {_some(inputs, '; ')}, and so {_some(map(self._change, changed), '; ')}. "
-                "Give this job another name=, or go on with the new values by resume='changed'",
+                f"perhaps of another case: {some_of(inputs, '; ')}, and so "
+                f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or go on with the new "
+                "values by resume='changed'",
             )
 
     def _counts_steps(self, path: str) -> bool:
@@ -227,7 +228,7 @@ class Merge:
         if named := self._shown([path for path in data if path in unsaved or (refuses and path in saved)]):
             keep = "" if unsaved else "Keep the saved values by resume='keep', or "
             raise Unkeepable(
-                _some(named),
+                some_of(named),
                 "different from the first run, and perhaps drawn anew: the program has been edited, and draws random "
                 f"numbers without a seed. {keep}{'take' if keep else 'Take'} the new values by resume='changed'",
             )
@@ -271,7 +272,7 @@ class Merge:
             if is_changed:
                 raise Unkeepable(
                     path,
-                    f"changed by the loop, and gone from the program, while {_some(self._shown(self._added))} would "
+                    f"changed by the loop, and gone from the program, while {some_of(self._shown(self._added))} would "
                     "begin anew. If it has another name now, give it the old one; else go on with resume='changed'",
                 )
 
@@ -342,7 +343,7 @@ class Merge:
         lines = [*map(self._change, taken), *kept]
         lines += [f"{path} is new" for path in self._shown(added)]
         lines += [f"{path} is dropped" for path in self._shown(self._gone)]
-        return _some(lines, "\n  ", 3 * _NAMED)
+        return some_of(lines, "\n  ", 3 * _NAMED)
 
     def _change(self, path: str) -> str:
         now, then = text_of(self._new[path]), self._old[path].text
@@ -370,6 +371,7 @@ def _around(path: str) -> Iterator[str]:
     return (path[:at] for at, letter in enumerate(path) if letter in ".[(")
 
 
-def _some(texts: Any, between: str = ", ", most: int = _NAMED) -> str:
+def some_of(texts: Any, between: str = ", ", most: int = _NAMED) -> str:
+    """Join the first few of some texts, and count the others."""
     texts = list(texts)
     return between.join(texts[:most] + [f"and {len(texts) - most} more"] * (len(texts) > most))

@@ -7,7 +7,7 @@ rank only the arrays that other ranks do not send.
 from __future__ import annotations
 
 import mmap
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from taskgraph.checkpoints.blocks import BLOCK
@@ -42,22 +42,43 @@ class _Parts(Sequence[Any]):
 
 
 class _OutlineUnpickler(StateUnpickler):
-    """Loads a `TaskState` with an `_InFile` in place of each large array. Only the states of its loops have such."""
+    """Loads a `TaskState` with an `_InFile` in place of each large array, except for the parts in `wanted`."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: Reader, wanted: Container[int] = ()) -> None:
         first = reader.head.parts.index(LOOP)
         first += Summary.is_in(reader.read(first))
         numbers: list[Any] = [*range(first + 1, len(reader.head.parts))]
         pickled, ordered = from_parts([reader.read(first), *numbers])
         self._parts = _Parts(reader, ordered)  # type: ignore[arg-type]
-        self._lengths = reader.head.lengths
+        self._lengths, self._wanted = reader.head.lengths, wanted
+        self.unread: set[int] = set()
         super().__init__((pickled, self._parts))
 
     def persistent_load(self, name: Any) -> object:
         match name:
-            case (_, int(index), _, tuple(), "C" | "F") if self._lengths[self._parts.numbers[index]] >= BLOCK:
-                return _InFile(self._parts.numbers[index])
+            case (_, int(index), _, tuple(), "C" | "F"):
+                part = self._parts.numbers[index]
+                if self._lengths[part] >= BLOCK and part not in self._wanted:
+                    self.unread.add(part)
+                    return _InFile(part)
         return super().persistent_load(name)
+
+
+def _load(reader: Reader) -> TaskState:
+    """Return a state in which only the values of loops are unread. A generator may have a large array too."""
+    unpickler = _OutlineUnpickler(reader)
+    state: TaskState = unpickler.load()
+    if others := unpickler.unread.difference(_unread_values(state)):
+        state = _OutlineUnpickler(reader, others).load()
+    return state
+
+
+def _unread_values(state: TaskState) -> Iterator[int]:
+    for mark in filter(None, (*state.marks, state.next_step)):
+        values: Sequence[object] = mark.state.large
+        yield from (value.part for value in values if isinstance(value, _InFile))
+    if state.at_end is not None:
+        yield from _unread_values(state.at_end)
 
 
 def read_outline(store: CheckpointStore, manifest: Manifest, task: TaskId) -> TaskState:
@@ -71,7 +92,7 @@ def read_outline(store: CheckpointStore, manifest: Manifest, task: TaskId) -> Ta
 
     def read() -> TaskState:
         with store.open_task(manifest, task) as reader:
-            return _without_values(_OutlineUnpickler(reader).load())
+            return _without_values(_load(reader))
 
     return store.patiently(read)
 
@@ -119,7 +140,7 @@ def read_mark(
 
     def read() -> Mark:
         with store.open_task(manifest, task) as reader:
-            mark = choose(_OutlineUnpickler(reader).load())
+            mark = choose(_load(reader))
             large = tuple(memory_of(reader, index, value) for index, value in enumerate(mark.state.large))
         return mark._replace(state=mark.state._replace(large=large))
 

@@ -141,6 +141,39 @@ def test_an_added_rank_reads_no_array_that_others_send_it(tmp_path):
     assert int(nbytes) < 16_000_000  # half of u, with the modules that taskgraph imports
 
 
+def test_a_generator_with_a_large_state_goes_on(tmp_path):
+    source = """
+        from taskgraph import adapters
+
+        class Pool:
+            def __init__(self):
+                self.numbers = np.zeros(1 << 15)
+
+            def objects(self):
+                return {"pool": self}
+
+            def take(self):
+                return self.numbers.copy()
+
+            def restore(self, state):
+                self.numbers[:] = 0 if state is None else state
+
+            def is_seeded(self):
+                return True
+
+            def seeded(self, seed):
+                return np.zeros(1 << 15)
+
+        adapters.register_generators("pool", pool := Pool())
+        for step in tg.steps(8, other_ranks=True):
+            stop_at(2, step)
+            pool.numbers += 100
+        say(pool.numbers.mean())
+    """
+    stopped(write(tmp_path, source), 2)
+    assert resumed(tmp_path / "script.py", None).stdout == "800.0\n"
+
+
 @pytest.mark.soak
 def test_a_stop_within_the_conversion_loses_nothing(tmp_path, heat):
     early = """

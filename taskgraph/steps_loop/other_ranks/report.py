@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import collections
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from taskgraph.resume.edits import text_of
+from taskgraph.resume.edits import some_of, text_of
 from taskgraph.state.entries import Entry
 from taskgraph.state.kinds import BASE
 from taskgraph.state.layouts import CHOICES, Rule, Split
@@ -21,7 +21,6 @@ from taskgraph.steps_loop.other_ranks.table import Claim, Sort, ValueEvidence, V
 Shapes = Mapping[str, tuple[Sequence[str], Sequence[str]]]
 """For some paths: the forms of their values on all old ranks, and on all new ones."""
 
-_NAMED = 12
 _FEW = 3
 """So many items of a list or a dictionary are refused one by one."""
 _NUMBERS = "the same number on each rank (if it counts only the work of its own rank, give it a rule)"
@@ -132,7 +131,7 @@ class ConversionReport:
             lines += [f"The loop has no value {key!r}, which other_ranks= names" for key in rules.keys() - self.used]
         if self._drawn:
             lines += [
-                f"{_some(dict.fromkeys(self._drawn))}: the same on all old ranks, different now, and perhaps drawn "
+                f"{some_of(dict.fromkeys(self._drawn))}: the same on all old ranks, different now, and perhaps drawn "
                 "anew, since the program draws random numbers without a seed. Keep the saved values by resume='keep', "
                 "or take the new ones by resume='changed'"
             ]
@@ -153,7 +152,7 @@ class ConversionReport:
             f"the checkpoint was written by {_ranks(self._old)}, and the job goes on with {self._new}, so its result "
             "will not have the bits of an undisturbed run"
         )
-        return "\n  ".join([head, *(f"{label}: {_some(names)}" for label, names in groups.items() if names)])
+        return "\n  ".join([head, *(f"{label}: {some_of(names)}" for label, names in groups.items() if names)])
 
 
 def _owners(paths: Sequence[str], seen: Mapping[str, ValueEvidence]) -> dict[str, str]:
@@ -197,8 +196,3 @@ def _source(rule: Rule) -> str:
 
 def _ranks(count: int) -> str:
     return f"{count} rank{'s' * (count != 1)}"
-
-
-def _some(names: Iterable[str]) -> str:
-    names = list(names)
-    return ", ".join(names[:_NAMED] + [f"and {len(names) - _NAMED} more"] * (len(names) > _NAMED))
