@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -33,6 +34,18 @@ class TaskBuilder(Protocol):
 
     def build(self, task_id: TaskId) -> Task:
         """Return the task with this id. Called on each rank that has a replica of it."""
+
+
+def _takes_task_id(build: Callable[..., object]) -> bool:
+    try:
+        signature = inspect.signature(build, follow_wrapped=False)
+    except (TypeError, ValueError):  # compiled code may not say
+        return True
+    try:
+        signature.bind(0)
+    except TypeError:
+        return False
+    return True
 
 
 class BaseJob:
@@ -97,6 +110,12 @@ class BaseJob:
         build = getattr(builder, "build", builder)
         if not callable(build):
             raise UsageError(f"builder={builder!r} is neither callable nor has a build method")
+        if not _takes_task_id(build):
+            name = getattr(build, "__name__", "build")
+            raise UsageError(
+                f"the task builder is called with the id of a task, and {name} does not take that as its one argument: "
+                f"write set_task_builder(lambda task_id: {name}(...))"
+            )
         self._build = build
 
     def start(self) -> int:

@@ -110,6 +110,15 @@ def test_what_cannot_build_is_no_builder(builder):
         tg.Job("job", num_tasks=1).set_task_builder(builder)
 
 
+def test_a_class_that_takes_no_task_id_is_refused_with_the_line_to_write():
+    class Worker(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            ctx.shutdown()
+
+    with pytest.raises(tg.UsageError, match=r"write set_task_builder\(lambda task_id: Worker\(\.\.\.\)\)"):
+        tg.Job("job", num_tasks=1).set_task_builder(Worker)
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [
