@@ -11,13 +11,14 @@ trap 'rm -rf "$work"' EXIT
 awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/descent.py"
 awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/relax.py"
 cat >"$work/lines.py" <<'END'
-import os
+import os, time
 from mpi4py import MPI
 import taskgraph as tg
 
 path = f"lines{MPI.COMM_WORLD.rank}"
 open(path, "w").close()
-for step in tg.steps(200):  # only the preloaded library sees what MPI writes
+for step in tg.steps(200, max_lost_s=0.5):  # only the preloaded library sees what MPI writes
+    time.sleep(0.01)  # so that a snapshot comes before the kill
     file = MPI.File.Open(MPI.COMM_SELF, path, MPI.MODE_WRONLY | MPI.MODE_APPEND)
     file.Write(b"x")
     file.Close()
