@@ -11,6 +11,7 @@ TESTS=(
     tests/steps_loop/test_survival.py
     tests/native/test_{atoms,sets,memory}.py
     tests/engine/test_same_everywhere.py
+    tests/rank/test_waiter.py
 )
 
 command -v etcd >/dev/null || { buildsystem/get-etcd.sh "$home/bin" && PATH=$home/bin:$PATH; }

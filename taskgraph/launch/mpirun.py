@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from taskgraph.errors import UsageError
+from taskgraph.system.memory_file import memory_file
 from taskgraph.system.mpi import components_are_set, excluded_components
 from taskgraph.system.mpi_version import Mpi
 
@@ -257,7 +258,7 @@ def _node_list(hosts: Sequence[str]) -> str:
     """Return hosts for srun: as a list, or as a file in the memory of this process if that is too long for Linux."""
     if len(listed := ",".join(hosts)) <= _LONGEST_ARGUMENT:
         return listed
-    _node_files.append(descriptor := os.memfd_create("nodelist"))
+    _node_files.append(descriptor := memory_file("nodelist"))
     if len(_node_files) > _MOST_NODE_FILES:
         os.close(_node_files.pop(0))
     with open(descriptor, "w", encoding="utf-8", closefd=False) as file:

@@ -27,13 +27,13 @@ from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 from taskgraph.run_loop.hints import hints
 from taskgraph.run_loop.sandbox.databases import keep_tables, release_tables
 from taskgraph.run_loop.sandbox.file_times import made_at
-from taskgraph.run_loop.sandbox.memory_file import memory_file
 from taskgraph.run_loop.sandbox.recording import earlier_content, has_removed, make_directory
 from taskgraph.run_loop.sandbox.undone_files import note_time
 from taskgraph.state import patches
 from taskgraph.state.files import path_of
 from taskgraph.state.origin import ORIGINALS, imported
 from taskgraph.state.patches import When
+from taskgraph.system.memory_file import memory_file
 
 _OPEN, _RMTREE = io.open, shutil.rmtree
 _OPEN_DESCRIPTOR, _TRUNCATE, _SYMLINK, _LINK = os.open, os.truncate, os.symlink, os.link

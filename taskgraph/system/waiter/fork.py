@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from taskgraph.config import variable_of
 from taskgraph.errors import UsageError
 from taskgraph.system.launcher import ULFM, Obstacle, launchers, survives
+from taskgraph.system.memory_file import memory_file
 from taskgraph.system.processes import Process, signal_at_death_of_parent
 from taskgraph.system.waiter.obstacles import THREAD, has_other_threads, obstacle_to_fork, obstacle_to_ulfm, pmix_of
 from taskgraph.system.waiter.stage import Stage
@@ -121,7 +122,7 @@ def _fork(launcher: int, library: str) -> Obstacle | None:
     waiter, generator = os.getpid(), random.getstate()
     is_decided, undecided = os.pipe()  # the exec closes it
     with (
-        open(os.memfd_create("taskgraph-stage"), "r+b", buffering=0) as stage,
+        open(memory_file("taskgraph-stage"), "r+b", buffering=0) as stage,
         open(is_decided, "rb", buffering=0) as decision,
         open(undecided, "wb", buffering=0) as pending,
         _signals_held(),

@@ -15,7 +15,7 @@ _CLOSE_ON_EXEC = 1
 def memory_file(name: str) -> int:
     """Return the descriptor of a new, empty file. A Python for an old glibc, as conda's, has no `os.memfd_create`."""
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name)
+        return os.memfd_create(name)  # noqa: TID251
     descriptor: int = _system_call(_CALL[platform.machine()], name.encode(), _CLOSE_ON_EXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
