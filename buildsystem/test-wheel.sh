@@ -6,6 +6,7 @@ mkdir -p "$1"
 home=$(realpath "$1")
 . buildsystem/environments.sh
 
+WEIGHTS='[0.986635 1.964232 2.945103 3.932194]'
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/descent.py"
@@ -58,13 +59,14 @@ as_user() {
     (cd "$work" && env -i "HOME=$work" "PATH=$venv/bin:$work/debian/usr/bin:$work/bin" "${settings[@]}" timeout 300 "$@")
 }
 
-# Let a process of the program $1 die at $2. It has to say that it survived, and print $3.
+# Let a process of the program $1 die at $2. It has to say that it survived, and print $3. Further arguments launch it.
 survives() {
-    local said
-    said=$(as_user env "TASKGRAPH_FAULTS=kill rank=1 $2" taskgraph run -n 2 "$1" 2>&1) &&
+    local said launcher=("${@:4}")
+    [ $# -gt 3 ] || launcher=(taskgraph run -n 2)
+    said=$(as_user env "TASKGRAPH_FAULTS=kill rank=1 $2" "${launcher[@]}" "$1" 2>&1) &&
         grep -q 'fault injected' <<<"$said" && grep -q '1 failure survived' <<<"$said" && grep -qF "$3" <<<"$said" ||
         fail "$1 has not survived:"$'\n'"$said"
-    echo "  $1 has survived a kill: $3"
+    echo "  $1 has survived a kill under ${launcher[0]}: $3"
 }
 
 for version in $PYTHONS; do
@@ -85,7 +87,8 @@ for version in $PYTHONS; do
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"
         survives relax.py step=3900 '4000 [0.982 1.962 2.944 3.925]'
-        survives descent.py epoch=500 '[0.986635 1.964232 2.945103 3.932194]'  # it sends through the compiled transport
+        survives descent.py epoch=500 "$WEIGHTS"  # it sends through the compiled transport
+        [ "$mpi" != openmpi ] || survives descent.py epoch=500 "$WEIGHTS" mpirun --oversubscribe --allow-run-as-root -n 2 python
         survives lines.py step=150 'bytes: 200 of rank 1'
         rm -rf "$venv"
     done
