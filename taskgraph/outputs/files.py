@@ -583,13 +583,16 @@ class OutputFiles:
     # ---- the end ----
 
     def leave_as_found(self, saved: OutputMark | None, meet: Meet) -> None:
-        """Undo what this launch has done to files, since it may not resume from a boundary. All ranks call this."""
+        """Undo what the code before the loop has done to files, since the resume is refused. All ranks call this."""
         recorder, name = self._recorder, "" if saved is None else saved.journal
         self._held.find_all()
         with suppress(UsageError):
             self.flush()
         if meet("before the files of a refused launch go back", bool(self._held.pinned)):
-            return  # what a process still writes to them at its exit cannot be kept away
+            # A mapping or a database would write into the restored file when its process exits.
+            if self._is_first_rank:
+                way_back.leave_to_resume("a file is mapped or open in a database")
+            return
         if recorder is not None:
             self._held.close_libraries()
         with self._unrecorded():

@@ -278,9 +278,9 @@ class FileJournal:
         return {path: why for path, why in plan.left.items() if why}
 
     def undo_starts(self, starts: Sequence[Path], is_named: Callable[[str], bool], since: int) -> UndoPlan | None:
-        """Leave the files as some launches have found them that did not come to a step. The steps stay.
+        """Undo the code before the loop of some launches, and none of the job's steps.
 
-        To append to somebody else's file is not undone. `since` is the stamp of the boundary that they were to resume.
+        What that code has appended to somebody else's file stays. `since` is the stamp of the saved boundary.
 
         Returns
         -------

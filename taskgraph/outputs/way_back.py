@@ -122,12 +122,25 @@ def undo_refused(
 
     One of the ranks that see the journal does this. If it fails, the next resume does.
     """
-    with suppress(OSError):
+    try:
         (journal.directory / f"leader.{launch:x}").mkdir()
-        if (plan := journal.undo_starts(places.starts(), is_named, since)) is not None:
-            tell_of_undo(plan, journal)
-            return {str(journal.root / one.path): plan.left.get(one.path, "") for one in (*plan.steps, *plan.unused)}
-    return {}
+    except OSError:  # another rank does it, or the job has no journal on this disk
+        return {}
+    try:
+        plan = journal.undo_starts(places.starts(), is_named, since)
+    except OSError as error:
+        leave_to_resume(f"undoing has failed: {error.strerror}")
+        return {}
+    if plan is None:
+        leave_to_resume("an earlier undo was interrupted, or a call of tg.on_commit has appended to a file")
+        return {}
+    tell_of_undo(plan, journal)
+    return {str(journal.root / one.path): plan.left.get(one.path, "") for one in (*plan.steps, *plan.unused)}
+
+
+def leave_to_resume(why: str) -> None:
+    """Say why a launch that is refused does not put the files back."""
+    say(f"{why}, so the output files stay as the code before the loop has left them. The next resume brings them back")
 
 
 def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:

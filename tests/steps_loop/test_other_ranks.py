@@ -327,6 +327,47 @@ def test_a_refusal_without_the_command_puts_back_the_files_of_python(tmp_path):
     assert (files_in(tmp_path), tree(tmp_path / "frames")) == before, refused
 
 
+@pytest.mark.soak
+def test_a_refusal_keeps_the_lines_of_another_writer(tmp_path):
+    source = """
+        own = [comm.rank]
+        if comm.size == 1:
+            with open("shared", "a") as file:
+                print("ours", file=file)
+            os.system("env -i sh -c 'echo theirs >> shared'")
+        log = open(f"log.{comm.rank}", "w")
+        for step in tg.steps(8, other_ranks=True):
+            stop_at(2, step)
+            own.append(comm.rank)
+            print(step, file=log)
+    """
+    script = write(tmp_path, source)
+    (tmp_path / "shared").write_text("first\n")
+    stopped(script, 2)
+    before = files_in(tmp_path)
+    refused = resumed(script, 1, 1)
+    assert files_in(tmp_path) == before | {"shared": b"first\nours\ntheirs\n"}, refused
+
+
+@pytest.mark.soak
+def test_a_refusal_beside_a_mapped_file_says_that_the_next_resume_puts_the_files_back(tmp_path):
+    source = """
+        own, log = [comm.rank], open(f"log.{comm.rank}", "w")
+        mapped = np.memmap(f"mapped.{comm.rank}", "u1", "w+", shape=8)
+        for step in tg.steps(8, other_ranks=RULES):
+            stop_at(2, step)
+            own.append(comm.rank)
+            mapped[step] = step + 1
+            print(step, file=log)
+    """
+    stopped(write(tmp_path, source.replace("RULES", '{"mapped": "own"}')), 2)
+    refused = resumed(tmp_path / "script.py", 1, 1)
+    assert refused.stderr.count("The next resume brings them back") == 1, refused
+    resumed(write(tmp_path, source.replace("RULES", '{"mapped": "own", "own": "own"}')), 1)
+    assert (tmp_path / "log.0").read_text().split() == [*map(str, range(8))]
+    assert (tmp_path / "mapped.0").read_bytes() == bytes(range(1, 9))
+
+
 def test_without_the_option_the_command_refuses_before_the_program_runs(tmp_path):
     script = write(tmp_path, '\n    say("imports")\n    for step in tg.steps(9):\n        stop_at(2, step)')
     stopped(script, None)
