@@ -479,6 +479,7 @@ class Session:
                 self.files.start(meet, resumes=True, is_first_rank=self.meetings.rank == 0)
                 self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False)
                 self.files.conclude()
+                meet("before the journal is removed", 0)
                 self.files.finish()
             self.files.leave()
             raise SystemExit(over.status) from None
