@@ -11,6 +11,7 @@ from pathlib import Path
 from taskgraph.outputs import reasons
 from taskgraph.outputs.locks import is_locked
 from taskgraph.outputs.logs import ChangeLogs
+from taskgraph.system.listing import matching
 
 ENDED = "ended"
 """The directory in which a job that removes its journal leaves word of the files that it has shared."""
@@ -44,7 +45,7 @@ def claims(journal: Path, since: int, paths: set[str], held: set[str]) -> dict[s
 
 def other_journals(journal: Path) -> list[Path]:
     """Return the journals of the other jobs in the working directory."""
-    found = journal.parents[1].glob("of-*/*")
+    found = matching(journal.parents[1], "of-*/*")
     return [one for one in found if one != journal and not one.name.startswith("start-")]
 
 
@@ -54,7 +55,7 @@ def _of_other_jobs(journal: Path) -> Iterator[tuple[str, int]]:
         with suppress(OSError):  # it is another user's, or has just been removed
             for path, standing in logs.ownership(logs.spans(), is_strict=False).files.items():
                 yield path, standing.stamp
-    for note in (journal.parents[1] / ENDED).glob("*"):
+    for note in matching(journal.parents[1] / ENDED, "*"):
         with suppress(OSError, ValueError):
             yield from json.loads(note.read_text()).items()
 
@@ -72,4 +73,4 @@ def leave_word(journal: Path) -> None:
 
 def unneeded_words(home: Path) -> Iterable[Path]:
     """Return what ended jobs have left, once no journal is left whose job could ask for it."""
-    return [] if any(home.glob("of-*/*")) else list((home / ENDED).glob("*"))
+    return [] if matching(home, "of-*/*") else matching(home / ENDED, "*")

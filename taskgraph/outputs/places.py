@@ -20,6 +20,7 @@ from taskgraph.outputs.claims import ENDED, unneeded_words
 from taskgraph.outputs.journal import HOME, FileJournal, born_of
 from taskgraph.outputs.logs import ChangeLogs
 from taskgraph.outputs.records import WITH_COPY
+from taskgraph.system.listing import matching
 from taskgraph.system.supervised import SupervisedAttempt
 
 ABANDONED_S = 7 * 86400
@@ -124,7 +125,7 @@ class JournalPlaces:
     def starts(self) -> list[Path]:
         """Return those of the launches of this job that have not reached their loop, the first one first."""
         found = []
-        for start in self.directory.glob("start-*"):
+        for start in matching(self.directory, "start-*"):
             with suppress(OSError):
                 if start.lstat().st_uid == os.geteuid() and self._is_own(start):
                     found.append((_began(start), start))
@@ -154,7 +155,7 @@ class JournalPlaces:
         """Remove what earlier runs of this job have left. Without checkpoints, those that failed long ago."""
         name = self._job.rpartition(".")[0]
         failed = [self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{_PASSING}")]
-        for directory in (*failed, *self.directory.glob("start-*")):
+        for directory in (*failed, *matching(self.directory, "start-*")):
             with suppress(OSError):
                 is_old = directory.stat().st_mtime < time.time() - ABANDONED_S
                 if is_old and not ChangeLogs(directory).copies():

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.system.files import read_process
+from taskgraph.system.listing import matching
 from taskgraph.system.mpi_files import lone_sessions
 from taskgraph.system.processes import alive
 from taskgraph.system.waiter.fork import PROGRAM as WAITER
@@ -68,7 +69,7 @@ def processes(marker: str, session: int | None = None) -> list[LeftProcess]:
 def waits(pid: int) -> str:
     """Return the kernel functions that the threads of a process wait in. A running thread shows as 0."""
     found: Counter[str] = Counter()
-    for task in Path(f"/proc/{pid}/task").glob("*"):
+    for task in matching(Path(f"/proc/{pid}/task"), "*"):
         with suppress(OSError):
             found[(task / "wchan").read_text() or "0"] += 1
     return ", ".join(f"{name} ({count})" for name, count in found.most_common())
@@ -106,7 +107,7 @@ def leftovers(
         left += [f"file {SHARED / name}" for name in abandoned(marker, before, known)]
     if tmp is not None and tmp.is_dir():
         sessions = Path(lone_sessions(str(tmp)))
-        is_empty = all(path.is_dir() for path in sessions.rglob("*"))
+        is_empty = all(path.is_dir() for path in matching(sessions, "**/*"))
         left += [f"file {path}" for path in sorted(tmp.iterdir()) if path.name != sessions.name or not is_empty]
     return left
 

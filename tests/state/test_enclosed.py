@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.scripts import files_in, run, stopped_and_resumed, survives, write
@@ -176,7 +178,7 @@ OPENED_BY_A_STEP = """
 
 def test_files_that_the_first_step_opens_go_on_after_kills_in_this_loop_and_the_next(tmp_path):
     done = survives(tmp_path, OPENED_BY_A_STEP, "step 3", "step 2", strict=1)
-    assert "open" not in done.stderr
+    assert not re.search(r"\bopen\b|Traceback", done.stderr), done
 
 
 @pytest.mark.soak

@@ -19,6 +19,7 @@ from taskgraph.engine.host.roster import close_roster
 from taskgraph.engine.host.start_cleanup import stale_notes
 from taskgraph.system.files import read_process
 from taskgraph.system.host_directory import HostDir, machine, remove_private
+from taskgraph.system.listing import matching
 from taskgraph.system.mpi_files import LeftFile
 from taskgraph.system.processes import Process, alive
 from taskgraph.system.user_directory import remove_if_empty, user_files
@@ -56,7 +57,7 @@ def remove_stale_runs(base: Path) -> list[Path]:
 
 def remove_dead_siblings(directory: HostDir) -> None:
     """Remove the directories of other hosts of the same run, on this machine, that have no live process."""
-    for path in directory.path.parent.glob(f"{directory.run_prefix}[0-9]*"):
+    for path in matching(directory.path.parent, f"{directory.run_prefix}[0-9]*"):
         if path != directory.path and not in_use(path):
             remove_private(path)
 
@@ -96,7 +97,6 @@ def in_use(path: Path) -> bool:
         if owner.read_text(encoding="utf-8").split("\n", 1)[1] != machine():
             return True
     processes: list[Process | None] = [_supervisor(path)]
-    processes += [
-        read_process(file) for file in (owner, path / "keeper", *path.glob("ranks*/*")) if file.suffix != ".left"
-    ]
+    files = (owner, path / "keeper", *matching(path, "ranks*/*"))
+    processes += [read_process(file) for file in files if file.suffix != ".left"]
     return any(process is not None and alive(process) for process in processes)
