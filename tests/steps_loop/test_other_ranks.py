@@ -185,7 +185,9 @@ def test_a_stop_within_the_conversion_loses_nothing(tmp_path, heat):
     """
     source = early.rstrip(" ") + HEAT.replace("RULES", SLABS + ' | {"time_": with_stop}')
     stopped(write(tmp_path, source), 2)
-    stopped(tmp_path / "script.py", 3)
+    done = stopped(tmp_path / "script.py", 3)
+    first, last = map(int, re.findall(r"(?:goes on|resumes from it,) at step (\d+)", done.stderr))
+    assert last <= first + 1, done
     assert resumed(tmp_path / "script.py", 2).stdout == heat
 
 
