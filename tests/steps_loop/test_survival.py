@@ -252,5 +252,6 @@ def test_a_program_that_is_always_killed_after_its_loop_is_given_up(tmp_path):
         os.kill(os.getpid(), signal.SIGKILL)
     """
     done = run(write(tmp_path, source), ranks=1)
-    assert done.status in (137, 9), done  # Open MPI, MPICH
+    # That of Open MPI or MPICH, or 1 if the keeper has reported the death before the launcher has ended.
+    assert done.status in (137, 9, 1), done
     assert "3 relaunches in a row made no progress" in done.stderr, done
