@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
-import glob
+import errno
+import fnmatch
+import os
 from pathlib import Path
+
+_GONE_OR_FOREIGN = errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.EACCES, errno.EPERM
 
 
 def matching(directory: Path, pattern: str) -> list[Path]:
-    """Return what ``directory.glob(pattern)`` yields. A directory that disappears meanwhile counts as empty.
+    """Return the paths that match a pattern such as ``of-*/*``. A directory that is gone or foreign counts as empty.
 
-    The `Path.glob` of Python 3.11 asks whether a directory exists and then opens it, and raises if it went in between.
+    `Path.glob` does not serve. In Python 3.11 it raises if a directory disappears meanwhile. Later versions ignore all
+    errors, as `glob.glob` does, and a caller would then take a disk that fails for a directory that nobody uses.
     """
-    return [directory / name for name in glob.glob(pattern, root_dir=directory, recursive=True, include_hidden=True)]
+    first, _, rest = pattern.partition("/")
+    try:
+        with os.scandir(directory) as entries:
+            found = [directory / one.name for one in entries if fnmatch.fnmatchcase(one.name, first)]
+    except OSError as error:
+        if error.errno not in _GONE_OR_FOREIGN:
+            raise
+        return []
+    return [path for one in found for path in matching(one, rest)] if rest else found

@@ -107,7 +107,7 @@ def leftovers(
         left += [f"file {SHARED / name}" for name in abandoned(marker, before, known)]
     if tmp is not None and tmp.is_dir():
         sessions = Path(lone_sessions(str(tmp)))
-        is_empty = all(path.is_dir() for path in matching(sessions, "**/*"))
+        is_empty = not any(files for _, _, files in os.walk(sessions))
         left += [f"file {path}" for path in sorted(tmp.iterdir()) if path.name != sessions.name or not is_empty]
     return left
 

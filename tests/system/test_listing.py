@@ -1,7 +1,8 @@
-"""The ranks of a job and the jobs beside it all remove the empty directories around their journals."""
+"""A directory may be removed while we list it: by another rank, or by another job."""
 
 from __future__ import annotations
 
+import errno
 import itertools
 import os
 import shutil
@@ -58,7 +59,17 @@ def test_the_directory_of_a_host_that_is_just_being_removed_is_not_in_use(tmp_pa
     assert not in_use(tmp_path / "host")
 
 
-@pytest.mark.parametrize("pattern", ["*", "of-*/*", "**/*", "none/*"])
+def test_a_disk_that_fails_is_not_taken_for_the_absence_of_other_jobs(places, monkeypatch):
+    def failing(path):
+        raise OSError(errno.EIO, "the disk fails")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", failing)
+        with pytest.raises(OSError, match="the disk fails"):
+            claims(places.directory / "job.1-1-1", 1, {"log.txt"}, set())
+
+
+@pytest.mark.parametrize("pattern", ["*", "of-*/*", "*/*", "none/*"])
 def test_a_listing_has_hidden_files_and_takes_the_name_of_its_directory_as_text(tmp_path, pattern):
     home = tmp_path / "run[1]*"
     for name in (".hidden", "of-a/.job", "of-b/job/0.log"):
