@@ -9,6 +9,9 @@ there are any. If tasks have weights, the tasks of a dead rank go to the ranks w
 have their snapshots.
 
 The name of a host may say on which node it is (`on_node`). Then other nodes come before other hosts of the same node.
+
+Backups stay within small groups of neighboring nodes (`BackupGroups`). If every node had backups on every other one,
+the loss of any two would lose a task.
 """
 
 from __future__ import annotations
@@ -17,12 +20,16 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 from taskgraph.config import Placement
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.task_ranges import runs, spread, tasks_of
 from taskgraph.protocol.weights import PIECES
+
+GROUP_NODES = 8
+"""The fewest nodes of a group. The others share the work of a lost one, so smaller groups would slow the job more."""
 
 _ON = " on "
 
@@ -72,6 +79,12 @@ class Load:
         if not self._least:
             self._find_least()
 
+    def skip(self, node: str, host_of: Callable[[Rank], Host]) -> None:
+        """Count one more replica on the least loaded ranks, if all of them are on this node."""
+        if all(node_of(host_of(rank)) == node for rank in self._least):
+            for rank in self._least[:]:
+                self.add(rank)
+
     def _find_least(self) -> None:
         fewest = min(self.of.values(), default=0)
         self._least = [rank for rank, count in self.of.items() if count == fewest]
@@ -84,6 +97,62 @@ class Load:
             if rank not in taken and host_of(rank) not in used:
                 return rank
         return None
+
+
+class BackupGroups:
+    """Divides the nodes into groups of neighbors, and counts the replicas within each.
+
+    Parameters
+    ----------
+    workers, candidates
+        The ranks that may run tasks, and those that may hold backups, ascending. If these lie on different nodes, a
+        group consists of an equal share of each.
+    before
+        The number of replicas that the ranks have already.
+    """
+
+    def __init__(
+        self,
+        workers: Iterable[Rank],
+        candidates: Iterable[Rank],
+        host_of: Mapping[Rank, Host],
+        backups: int,
+        before: Mapping[Rank, int] | None = None,
+    ) -> None:
+        working, holding = _by_node(workers, host_of), _by_node(candidates, host_of)
+        count = max(1, min(len(working), len(holding) // max(GROUP_NODES, 2 * (1 + backups))))
+        self._loads = [Load(ranks, before) for ranks in _divided(holding, count)]
+        self._of_worker = {rank: at for at, ranks in enumerate(_divided(working, count)) for rank in ranks}
+        self._of_candidate = {rank: load for load in self._loads for rank in load.of}
+
+    def of(self, primary: Rank) -> Load:
+        """Return the ranks that hold the backups of the tasks of a rank."""
+        return self._loads[self._of_worker[primary]]
+
+    def __len__(self) -> int:
+        return len(self._loads)
+
+    def is_candidate(self, rank: Rank) -> bool:
+        """Return True if a rank may hold backups."""
+        return rank in self._of_candidate
+
+    def add(self, rank: Rank) -> None:
+        """Count one more replica on a rank."""
+        if rank in self._of_candidate:
+            self._of_candidate[rank].add(rank)
+
+
+def _by_node(ranks: Iterable[Rank], host_of: Mapping[Rank, Host]) -> list[list[Rank]]:
+    nodes: dict[str, list[Rank]] = {}
+    for rank in ranks:
+        nodes.setdefault(node_of(host_of[rank]), []).append(rank)
+    return list(nodes.values())
+
+
+def _divided(nodes: Sequence[Sequence[Rank]], count: int) -> list[list[Rank]]:
+    """Return the ranks of so many groups with about equally many nodes."""
+    ends = [group * len(nodes) // count for group in range(count + 1)]
+    return [sorted(chain.from_iterable(nodes[start:stop])) for start, stop in pairwise(ends)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,12 +243,15 @@ def assign(
     workers = workers_among(len(hosts), backups, placement)
     pieces = min(num_tasks, PIECES * workers)
     candidates = ranks if placement != "dedicated" or workers == len(hosts) else ranks[workers:]
-    load = Load(candidates)
+    groups = BackupGroups(ranks[:workers], candidates, dict(enumerate(hosts)), backups)
 
     def with_backups(primary: Rank) -> tuple[Rank, ...]:
+        load = groups.of(primary)
+        if len(groups) > 1:  # or a node would make up for its turns with the tasks of the next, and inherit too many
+            load.skip(node_of(hosts[primary]), hosts.__getitem__)
         chosen = _backups(primary, hosts, backups, load)
         for rank in chosen:
-            load.add(rank)
+            groups.add(rank)
         return primary, *chosen
 
     if primaries:
@@ -257,17 +329,17 @@ def relocate(
             load[primary] += 1
         primaries.append(primary)
     working = frozenset(primaries) if placement == "dedicated" else frozenset()
-    idle = Load((rank for rank in host_of if rank not in working), load)
+    idle = (rank for rank in host_of if rank not in working)
+    groups = BackupGroups(sorted(working or host_of), idle, host_of, backups, load)
     nodes = len(set(map(node_of, host_of.values())))
     after = []
     for (tasks, replicas, _), primary in zip(pieces, primaries, strict=True):
         kept = _kept(replicas, primary, host_of, nodes)
         while len(kept) <= backups and len(kept) < len(host_of):
-            rank = _next_backup(kept, host_of, idle, load)
+            rank = _next_backup(kept, host_of, groups, load)
             kept.append(rank)
             load[rank] += 1
-            if rank in idle.of:
-                idle.add(rank)
+            groups.add(rank)
         after.append((len(tasks), tuple(kept[: backups + 1])))
     return Layout(spread(after))
 
@@ -317,15 +389,22 @@ def _kept(replicas: Sequence[Rank], primary: Rank, host_of: Mapping[Rank, Host],
     return kept
 
 
-def _next_backup(kept: Sequence[Rank], host_of: Mapping[Rank, Host], idle: Load, load: Mapping[Rank, int]) -> Rank:
-    """Choose one more backup: prefer an unused node or host, then a rank without tasks, then the least loaded one."""
+def _next_backup(
+    kept: Sequence[Rank], host_of: Mapping[Rank, Host], groups: BackupGroups, load: Mapping[Rank, int]
+) -> Rank:
+    """Choose one more backup.
+
+    Prefer an unused node or host, then a rank without tasks, then one of the primary's group, then the least loaded.
+    """
     used = {host_of[rank] for rank in kept}
     nodes = set(map(node_of, used))
-    best = idle.nearest(kept[0], lambda rank: node_of(host_of[rank]), nodes, set(kept))
+    group = groups.of(kept[0])
+    best = group.nearest(kept[0], lambda rank: node_of(host_of[rank]), nodes, set(kept))
     if best is not None:
         return best
-    free = (rank for rank in host_of if rank not in kept)
-    return min(
-        free,
-        key=lambda r: (node_of(host_of[r]) in nodes, host_of[r] in used, r not in idle.of, load[r], r < kept[0], r),
-    )
+
+    def drawbacks(rank: Rank) -> tuple[int, ...]:
+        is_near = node_of(host_of[rank]) in nodes, host_of[rank] in used
+        return *is_near, not groups.is_candidate(rank), rank not in group.of, load[rank], rank < kept[0], rank
+
+    return min((rank for rank in host_of if rank not in kept), key=drawbacks)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 import pytest
@@ -109,3 +110,38 @@ def test_each_task_is_on_two_nodes_while_there_are_two(nodes, tasks, backups, da
     for one, host_of in ((layout, dict(enumerate(hosts))), (relocate(layout, live, holders, backups, "buddy"), live)):
         least = min(2, len({nodes[rank] for rank in host_of}))
         assert all(len({nodes[rank] for rank in ranks}) >= least for ranks in one.replicas)
+
+
+def fatal_share(layout, host_of):
+    """Return the share of the pairs of hosts that have all replicas of a task."""
+    pairs = {frozenset(host_of[rank] for rank in ranks) for _, ranks in layout.runs}
+    return len(pairs) / math.comb(len(set(host_of.values())), 2)
+
+
+@pytest.mark.parametrize("placement", ["buddy", "dedicated"])
+def test_the_loss_of_two_of_many_hosts_is_rarely_fatal_also_after_failures(placement):
+    host_of = {rank: f"h{rank // 2}" for rank in range(256)}
+    layout = assign(256 * 16, list(host_of.values()), 1, placement)
+    assert fatal_share(layout, host_of) < 0.07
+    for lost in ("h64", "h3", "h100", "h31"):
+        host_of = {rank: host for rank, host in host_of.items() if host != lost}
+        holders = [{host_of[rank] for rank in ranks if rank in host_of} for ranks in layout.replicas]
+        layout = relocate(layout, host_of, holders, 1, placement)
+    assert fatal_share(layout, host_of) < 0.1
+
+
+@pytest.mark.parametrize("num_hosts", [16, 23, 40])
+def test_the_hosts_of_a_group_share_the_backups_and_the_work_of_a_lost_one(num_hosts):
+    hosts = [f"h{rank // 2}" for rank in range(2 * num_hosts)]
+    layout = assign(28 * len(hosts), hosts, 1, "buddy")
+    assert max(len(layout.backups_of(rank)) for rank in range(len(hosts))) <= 28 * 1.15
+    live = {rank: host for rank, host in enumerate(hosts) if host != "h9"}
+    holders = [{live[rank] for rank in ranks if rank in live} for ranks in layout.replicas]
+    assert relocate(layout, live, holders, 1, "buddy").load <= 28 * 1.2
+
+
+@given(st.integers(16, 40), st.integers(1, 3), st.integers(1, 9), placements)
+def test_each_group_has_enough_nodes_for_all_backups(num_nodes, per_node, backups, placement):
+    hosts = [on_node(f"pod-{rank}", f"node-{rank // per_node}") for rank in range(num_nodes * per_node)]
+    for ranks in assign(len(hosts), hosts, backups, placement).replicas:
+        assert len({rank // per_node for rank in ranks}) == 1 + backups
