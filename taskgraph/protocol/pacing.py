@@ -14,7 +14,7 @@ RECENT = 3
 TELL_AFTER = 5
 """The first boundaries say little: they get their memory."""
 SMALL_BYTES, SMALL_TASKS = 64 << 10, 64
-"""A rank of a graph with no more state and tasks takes a snapshot in each epoch: that costs little."""
+"""A rank of a graph with no more tasks, whose state is arrays of no more bytes, takes a snapshot in each epoch."""
 CALLS_WAIT_S, CALLS_BYTES = 1.0, 64 << 20
 """Calls of ``on_commit`` that have waited for so long, or hold so much, get a snapshot."""
 

@@ -19,10 +19,13 @@ LARGE = SMALL_BYTES + 1
 def run(monkeypatch):
     """Return a function that runs the epochs of one rank, and returns the boundary and the time of each snapshot."""
 
-    def run(epochs, epoch_s, cost_s, *, nbytes=LARGE, tasks=1, calls=lambda epoch: 0, wanted=(), **options):
+    def run(
+        epochs, epoch_s, cost_s, *, nbytes=LARGE, tasks=1, calls=lambda epoch: 0, wanted=(), arrays=True, **options
+    ):
         now = spent_s = 0.0
         monkeypatch.setattr(pacer, "monotonic", lambda: now)
-        primaries = [SimpleNamespace(id=task, nbytes=nbytes, overrides_committed=False) for task in range(tasks)]
+        state = {"nbytes": nbytes, "has_only_arrays": arrays, "overrides_committed": False}
+        primaries = [SimpleNamespace(id=task, **state) for task in range(tasks)]
         replicas, member = SimpleNamespace(primaries=primaries, call_bytes=0), SimpleNamespace(has_backups=False)
         voter = pacer.Pacer(
             Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
@@ -48,6 +51,10 @@ def longest_gap_s(snapshots):
 @pytest.mark.parametrize(("nbytes", "tasks"), [(LARGE, 1), (8, SMALL_TASKS + 1)])
 def test_snapshots_take_one_percent_of_the_time(run, nbytes, tasks):
     assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=nbytes, tasks=tasks)) <= 104
+
+
+def test_objects_are_paced_by_their_cost_however_small_they_are(run):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=8, arrays=False)) <= 104
 
 
 def test_a_small_state_is_saved_in_each_epoch_whatever_that_costs(run):

@@ -55,12 +55,14 @@ class Pacer:
         self._pace = None
         self._voted_at = monotonic()
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
-        self.weigh()
+        self._weigh()
 
-    def weigh(self) -> None:
-        """Look at the size of the state, which a snapshot of objects may have changed."""
+    def _weigh(self) -> None:
+        """Decide whether the state is so cheap to save that no clock is needed."""
         config, primaries = self._config, self._replicas.primaries
-        self._is_small = is_small(len(primaries), (replica.nbytes for replica in primaries))
+        # Copying an array costs little more than its bytes. What pickling an object costs, only a measurement shows.
+        has_only_arrays = all(replica.has_only_arrays for replica in primaries)
+        self._is_small = has_only_arrays and is_small(len(primaries), (replica.nbytes for replica in primaries))
         is_pace_given = config.protect_every is not None or config.max_lost_s is not None
         if not is_pace_given and any(replica.overrides_committed for replica in primaries):
             self._always = _NEEDED

@@ -483,8 +483,6 @@ class Worker:
         began = time.monotonic()
         self._snapshots.take(action, self._replicas)
         self._saving_s += time.monotonic() - began
-        if self._pacer is not None:
-            self._pacer.weigh()
         trace.reached("snapshot.complete")
         return self._member.snapshot_taken()
 
