@@ -63,11 +63,8 @@ class Shard(tg.Task):
 
 
 class Worker(tg.Task):
-    def init(self, framework):
-        self.id = framework.task_id
-
     def set_epoch(self, ctx, epoch):
-        self.ids = batch(self.id, epoch)
+        self.ids = batch(ctx.task_id, epoch)
         self.of_shard = [self.ids % len(SHARDS) == shard for shard in SHARDS]
         ctx.compose(self.pull, outs=ctx.outbound(SHARDS, "ids"))
         ctx.compose(self.push, ins=ctx.inbound(SHARDS, "rows"), outs=ctx.outbound(SHARDS, "gradients"))

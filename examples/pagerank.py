@@ -26,7 +26,7 @@ class Part(tg.Task):
         self.ranks = framework.protect("ranks", np.full(PAGES, 1 / PAGES))
 
     def set_epoch(self, ctx, epoch):
-        self.ctx, ranks = ctx, ctx.allgather("ranks")
+        ranks = ctx.allgather("ranks")
         ctx.compose(self.follow_links, outs=ranks)
         ctx.compose(self.update, ins=ranks)
 

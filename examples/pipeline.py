@@ -56,14 +56,13 @@ class Data(tg.Task):
 
 class Layer(tg.Task):
     def init(self, framework):
-        self.id = framework.task_id
-        self.w = framework.protect("w", first_weights(self.id))
+        self.w = framework.protect("w", first_weights(framework.task_id))
 
     def set_epoch(self, ctx, epoch):
-        before, after = self.id - 1, self.id + 1
+        before, after = ctx.task_id - 1, ctx.task_id + 1
         self.in_flight: deque[tuple[np.ndarray, np.ndarray]] = deque()
         self.gradient = np.zeros_like(self.w)
-        ahead = LAYERS[-1] - self.id  # a gradient comes back after so many further forward passes
+        ahead = LAYERS[-1] - ctx.task_id  # a gradient comes back after so many further forward passes
         learners = [] if before == DATA else [before]
         for k in range(MICRO_BATCHES + ahead):  # the tag of a channel is the number of its micro-batch
             if k < MICRO_BATCHES:
@@ -75,7 +74,7 @@ class Layer(tg.Task):
     def forward(self, ins, outs):
         x = ins[0].get()
         y = x @ self.w[:-1] + self.w[-1]
-        is_active = (y > 0) | (self.id == LAYERS[-1])  # ReLU, except in the last layer
+        is_active = (y > 0) | (self.ctx.task_id == LAYERS[-1])  # ReLU, except in the last layer
         self.in_flight.append((x, is_active))
         outs[0].put(y * is_active)
 

@@ -18,34 +18,32 @@ EPOCHS = 11
 
 class Node(tg.Task):
     def init(self, framework):
-        self.id, self.num_tasks = framework.task_id, framework.num_tasks
         self.received = 0  # used only within an epoch, so it need not be protected
-        self.root = self.id == 0
+        self.root = framework.task_id == 0
         if self.root:
             self.sums = framework.protect("sums", np.zeros(EPOCHS, dtype=np.int64))
 
     def set_epoch(self, ctx, epoch):
-        self.epoch = epoch
         up, down = ctx.neighbors("parents"), ctx.neighbors("children")
         ctx.compose(self.spread, ins=ctx.inbound(up, "epoch"), outs=ctx.outbound(down, "epoch"))
         ctx.compose(self.add, ins=ctx.inbound(down, "sum"), outs=ctx.outbound(up, "sum"))
 
     def spread(self, ins, outs):
-        self.received = self.epoch if self.root else ins[0].get()
+        self.received = self.ctx.epoch if self.root else ins[0].get()
         for channel in outs:
             channel.put(self.received)
 
     def add(self, ins, outs):
-        total = self.received * self.id + sum(channel.get() for channel in ins)
+        total = self.received * self.ctx.task_id + sum(channel.get() for channel in ins)
         if self.root:
-            self.sums[self.epoch] = total
+            self.sums[self.ctx.epoch] = total
         else:
             outs[0].put(total)
 
     def exit(self):
         if not self.root:
             return
-        expected = np.arange(EPOCHS) * sum(range(self.num_tasks))
+        expected = np.arange(EPOCHS) * sum(range(self.ctx.num_tasks))
         right = np.array_equal(self.sums, expected)
         print("regression:", ", ".join(map(str, self.sums)), "as expected" if right else f"but expected {expected}")
         if not right:

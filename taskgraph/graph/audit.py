@@ -30,6 +30,7 @@ from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import differing
 from taskgraph.state.gaps import Gap
 from taskgraph.tasks.framework import Framework
+from taskgraph.tasks.own_context import set_context
 from taskgraph.tasks.processor import refuse_if_suspending
 from taskgraph.tasks.task import Task
 
@@ -189,6 +190,7 @@ class GraphAudit:
         framework = Framework(
             replica.id, replica.framework.num_tasks, replica.framework.is_primary, lambda status: None
         )
+        set_context(task, framework.outside_epoch)
         self._definition.wrap(replica.id, task).init(framework)
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]

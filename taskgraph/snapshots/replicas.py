@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.on_commit import CommitCalls
+from taskgraph.tasks.own_context import AMBIGUOUS, set_context
 from taskgraph.tasks.task import Task
 
 _Answer = TypeVar("_Answer")
@@ -303,6 +305,7 @@ class Replicas:
         self.primaries: list[Replica] = []
         self._tasks: list[Task] = []
         self._contexts: list[Context] = []
+        self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
         self.bindings: list[Bindings | None] = []
         self.asked = NO_END
         self.may_ask = True
@@ -404,6 +407,13 @@ class Replicas:
         self._tasks = [self._definition.wrap(replica.id, replica.task) for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
         self.bindings = [replica.names.bindings for replica in self.primaries]
+        counts = Counter(id(replica.task) for replica in self._all.values())
+        self._shared_tasks = {task for task, count in counts.items() if count > 1}
+        for replica in self.primaries:
+            self._set_context(replica, replica.context)
+
+    def _set_context(self, replica: Replica, context: object) -> None:
+        set_context(replica.task, AMBIGUOUS if id(replica.task) in self._shared_tasks else context)
 
     def _promote(self, replica: Replica, boundary: Epoch, generation: Generation) -> None:
         """Make a replica the primary of its task in a generation that resumes at a boundary."""
@@ -449,6 +459,7 @@ class Replicas:
         if not isinstance(task, Task):
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
         framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
+        set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
         state = framework.close_init()
         if objects := framework.take_objects():
@@ -590,9 +601,11 @@ class Replicas:
         """Call user code between two epochs or after the last one, when it may not call `on_commit`."""
         self._runner.caller = replica.id
         replica.calls.is_open = False
+        self._set_context(replica, replica.framework.outside_epoch)
         try:
             answer = call()
         finally:
             replica.calls.is_open = True
+            self._set_context(replica, replica.context or replica.framework.outside_epoch)
         self._runner.caller = None
         return answer

@@ -58,6 +58,10 @@ class Context:
     ----------
     epoch : int
         The epoch being composed or computed.
+    task_id : int
+        This task, from 0 to ``num_tasks - 1``.
+    num_tasks : int
+        The number of tasks of the job.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class Context:
         on_commit: OnCommit,
     ) -> None:
         self.epoch: Epoch = -1
+        self.task_id, self.num_tasks = task_id, num_tasks  # for the program, which may assign them
         self._task = task_id
         self._num_tasks = num_tasks
         self._linkages = linkages

@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.tasks.device_memory import DeviceMemory
+from taskgraph.tasks.own_context import OutsideEpoch
 
 Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
@@ -141,6 +142,7 @@ class Framework:
         self._given: dict[str, ArrayLike] = {}
         self._objects: dict[str, object] = {}
         self.parts: SavedParts | None = None  # for programs that run a loop
+        self.outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # what `Task.ctx` is then
 
     @cached_property
     def logger(self) -> logging.Logger:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from taskgraph.tasks.own_context import ContextAttribute
 
 if TYPE_CHECKING:
     from taskgraph.ids import Epoch
@@ -16,7 +18,15 @@ class Task(ABC):
 
     The framework creates a task on its primary rank and on the ranks of its backups, and calls these methods there, on
     the main thread of the rank.
+
+    Attributes
+    ----------
+    ctx : Context
+        The context of this task, which `set_epoch` also gets as an argument. Outside of epochs, as in `init` and
+        `exit`, it has only ``task_id``, ``num_tasks`` and ``shutdown``. A task may use the name for something else.
     """
+
+    ctx: Any = ContextAttribute()
 
     def init(self, framework: Framework) -> None:
         """Set the task up before the first epoch. Protect state that must survive failures with `framework.protect`.
