@@ -8,7 +8,7 @@
 # make soak-test     the long series of tests, which `make test-all` leaves out
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
-#     adapters-test    the adapters of RDKit, igraph, LightGBM, pint and zarr
+#     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
 #     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
 #     trainers-test    tg.protect with transformers, Lightning, Keras, ignite and Stable-Baselines3
@@ -114,8 +114,8 @@ LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-
 libraries-test: $(LIBRARY_TESTS)
 
 adapters-test: build $(VENV)/.extra-test
-	pip install --quiet rdkit igraph lightgbm pint zarr jax
-	$(PYTEST) -m '' tests/adapters/test_adapters.py
+	pip install --quiet rdkit igraph lightgbm pint zarr jax xarray
+	$(PYTEST) -m '' tests/adapters/test_adapters.py tests/graph/test_reductions.py
 
 training-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers

@@ -21,6 +21,7 @@ class Collective:
         key: int,
         plan: CollectivePlan,
         way: Callable[[TaskId], Port | None],
+        warn: Callable[[str, str], None],
     ) -> None: ...
 
 @final

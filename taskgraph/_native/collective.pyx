@@ -12,13 +12,13 @@ from libc.stdint cimport uint64_t
 from numpy cimport ndarray
 
 from taskgraph._native.channel cimport Port, own_copy, scrambled
-from taskgraph._native.combining cimport combined, is_dense, kept, read_only
+from taskgraph._native.combining cimport Combiner, is_dense, kept, read_only, with_candidates
 from taskgraph._native.graph_runner cimport GraphRunner, Relay
 from taskgraph._native.message cimport PIECEWISE_BYTES, copied
 
-from taskgraph._native.combining import Mismatch, ufunc_of
 from taskgraph.errors import GraphError
 from taskgraph.ids import tasks_as_text
+from taskgraph.tasks.leaves import Mismatch
 
 cnp.import_array()
 
@@ -74,21 +74,25 @@ cdef class Collective:
     plan : CollectivePlan
     way
         See `EpochRunner.connect`.
+    warn : callable
+        Takes the subject and the text of a warning, which the job prints once.
     """
     cdef GraphRunner runner
     cdef object id
-    cdef object ufunc           # of sum, max or min; else None
-    cdef object function        # of the user; else None
+    cdef object warn
+    cdef Combiner combiner      # of sum, max or min; else None
+    cdef object function        # of the user, or Python's max or min; else None
     cdef bint gathers
     cdef list parts, reader_keys
     cdef dict leaves            # task -> Part
     cdef Py_ssize_t missing     # so many parts have not come in this epoch; 0: none has
     cdef object __weakref__
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, plan, way):
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, plan, way, warn):
         cdef Part part
-        self.runner, self.id, self.parts = runner, id, []
-        self.ufunc, self.gathers = ufunc_of(id.op), id.kind.endswith("gather")
+        self.runner, self.id, self.warn, self.parts = runner, id, warn, []
+        self.combiner = Combiner(id.op, runner.codec) if id.op in ("sum", "max", "min") else None
+        self.gathers = id.kind.endswith("gather")
         for planned in plan.parts:
             part = Part()
             part.collective, part.start, part.end = self, planned.start, planned.end
@@ -105,10 +109,12 @@ cdef class Collective:
     cdef int give(self, task, object value, bint copy) except -1:
         """Take the value of a task of this rank."""
         cdef Hold hold = OWNED if copy else SHARED
-        if self.ufunc is not None and copy and is_dense(value):
+        if self.combiner is not None and copy and is_dense(value):
             hold = BORROWED
-        elif self.ufunc is not None or is_dense(value):
+        elif self.combiner is not None or is_dense(value):
             value = kept(value, self.runner, copy)
+            if self.combiner is not None and self.function is not None:
+                value = with_candidates(value)
         else:
             value, hold = own_copy(value, self.runner.codec), OWNED
         return self.arrive(self.leaves[task], [value] if self.gathers else value, hold)
@@ -133,7 +139,7 @@ cdef class Collective:
                 value = self.combine(other, waiting, other.hold, part, value, hold)
             else:
                 value = self.combine(part, value, hold, other, waiting, other.hold)
-            if self.ufunc is not None:
+            if self.combiner is not None:
                 hold = OWNED
             elif not self.gathers or other.hold != OWNED:     # the user's function may keep what it returns
                 hold = SHARED
@@ -160,19 +166,24 @@ cdef class Collective:
         if self.gathers:
             return left_value + right_value
         try:
-            if self.ufunc is not None:
-                return combined(self.ufunc, left_value, right_value, left_hold == OWNED, right_hold == OWNED)
-            return self.function(self.own(left_value, left_hold), self.own(right_value, right_hold))
+            if self.combiner is None:
+                return self.function(self.own(left_value, left_hold), self.own(right_value, right_hold))
+            value = self.combiner.combined(left_value, right_value, left_hold == OWNED, right_hold == OWNED)
         except Mismatch as mismatch:
             raise GraphError(
                 f"{self.id} cannot combine {mismatch.args[0]} from {self.sources_of(left)} with {mismatch.args[1]} "
-                f"from {self.sources_of(right)}: put the same shapes in all tasks, or give op= a function",
+                f"from {self.sources_of(right)}: {mismatch.args[2]}, or give op= a function",
                 task=self.id.sources[right.start], epoch=self.runner.number,
             ) from None
         except Exception as error:
             error.add_note(f"{self.id} was combining the values of {self.sources_of(left)} and of "
                            f"{self.sources_of(right)}.")
             raise
+        if self.combiner.has_added_booleans:
+            self.combiner.has_added_booleans = False
+            self.warn("booleans", f"{self.id} adds NumPy booleans, so the result is True if any is, and not their "
+                      "number. To count them, put int(flag) or mask.astype(int); to ask for any, use op='max'")
+        return value
 
     cdef object own(self, object value, Hold hold):
         return value if hold == OWNED else own_copy(value, self.runner.codec)
@@ -182,10 +193,22 @@ cdef class Collective:
 
     cdef int deliver(self, object value, Hold hold) except -1:
         cdef Result result = Result.__new__(Result)
+        if self.combiner is not None and self.id.op != "sum":
+            value = self.best_tuples(value)
         result.value, result.hold, result.readers = value, hold, len(self.reader_keys)
         for key in self.reader_keys:
             self.runner.deliver(key, self.runner.number, result)
         return 0
+
+    cdef object best_tuples(self, object value):
+        value = self.combiner.without_candidates(value)
+        disputed, self.combiner.disputed = self.combiner.disputed, None
+        if disputed is not None:
+            op = self.id.op
+            self.warn("tuples", f"{self.id} compares tuples as a whole, as Python's {op} does, and gives "
+                      f"{disputed.whole}. For {disputed.by_item}, the {op} of each item, use op={op!r}; to keep the "
+                      f"whole tuple without this warning, use op=lambda a, b: {op}(a, b)")
+        return value
 
 
 @cython.final

@@ -1,8 +1,20 @@
 """Combine the values of a reduction."""
 
+from numpy cimport ndarray
+
 from taskgraph._native.channel cimport EpochRunner
 
 cdef bint is_dense(object value)
 cdef object kept(object value, EpochRunner runner, bint copy)
 cdef object read_only(object value)
-cdef object combined(object ufunc, object left, object right, bint owns_left, bint owns_right)
+cdef object with_candidates(object value)
+
+cdef class Combiner:
+    cdef readonly object ufunc
+    cdef object codec
+    cdef bint has_added_booleans    # a sum has given booleans, which is a logical or
+    cdef object disputed            # a `Candidate` whose two results differ; None: there was none
+    cdef object combined(self, object left, object right, bint owns_left, bint owns_right)
+    cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right)
+    cdef object combined_candidates(self, object left, object right)
+    cdef object without_candidates(self, object value)

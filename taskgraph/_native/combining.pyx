@@ -14,18 +14,11 @@ from collections import OrderedDict
 
 import numpy as np
 
+from taskgraph.tasks.leaves import Candidate, Mismatch, combined_leaves, described, is_boolean, is_tuple_of_scalars
+
 cnp.import_array()
 
-cdef object add = np.add, generic = np.generic
-
-
-class Mismatch(ValueError):
-    """Two values cannot be combined. The arguments describe each of them."""
-
-
-def ufunc_of(str op):
-    """Return the function of NumPy for the name of an operation, or None if it is not built in."""
-    return {"sum": np.add, "max": np.maximum, "min": np.minimum}.get(op)
+cdef object add = np.add, float64 = np.float64
 
 
 cdef bint is_dense(object value):
@@ -75,60 +68,94 @@ cdef object read_only(object value):
     return value
 
 
-cdef object combined(object ufunc, object left, object right, bint owns_left, bint owns_right):
-    """Return the combination of two values. It may be in the memory of one that the caller owns.
-
-    Raises
-    ------
-    Mismatch
-    """
-    if type(left) is ndarray and type(right) is ndarray:
-        return combined_arrays(ufunc, <ndarray>left, <ndarray>right, owns_left, owns_right)
-    if is_sequence(left) or is_sequence(right):
-        if not (is_sequence(left) and is_sequence(right) and len(left) == len(right)):
-            raise Mismatch(described(left), described(right))
-        return like(left, [combined(ufunc, a, b, owns_left, owns_right) for a, b in zip(left, right)])
-    if is_mapping(left) or is_mapping(right):
-        if not (is_mapping(left) and is_mapping(right) and left.keys() == right.keys()):
-            raise Mismatch(described(left), described(right))
-        return like(left, [combined(ufunc, leaf, right[key], owns_left, owns_right) for key, leaf in left.items()])
-    return combined_leaves(ufunc, left, right)
-
-
-cdef object combined_arrays(object ufunc, ndarray left, ndarray right, bint owns_left, bint owns_right):
-    if not cnp.PyArray_SAMESHAPE(left, right):
-        raise Mismatch(described(left), described(right))
-    if not (cnp.PyArray_ISNUMBER(left) and cnp.PyArray_EquivArrTypes(left, right) and is_dense(left)):
-        return np.asarray(ufunc(left, right, order="C"))
-    if owns_left:
-        return ufunc(left, right, out=left)
-    if owns_right and cnp.PyArray_IS_C_CONTIGUOUS(left) == cnp.PyArray_IS_C_CONTIGUOUS(right):
-        return ufunc(left, right, out=right)
-    return ufunc(left, right, out=empty_like(left))
-
-
-cdef object combined_leaves(object ufunc, object left, object right):
-    """Combine numbers, or objects of a library. Tensors and sparse matrices have `maximum` and `minimum`."""
-    left_shape, right_shape = getattr(left, "shape", ()), getattr(right, "shape", ())
-    if left_shape and right_shape and left_shape != right_shape:
-        raise Mismatch(described(left), described(right))
-    if ufunc is add:
-        return left + right
-    if hasattr(left, ufunc.__name__):
-        return getattr(left, ufunc.__name__)(right)
-    if isinstance(left, (ndarray, generic)) or isinstance(right, (ndarray, generic)):
-        return ufunc(left, right)
-    if left != left or right != right:      # NaN wins, as in an array
-        return left if left != left else right
-    return max(left, right) if ufunc is np.maximum else min(left, right)
-
-
-cdef str described(object value):
-    name = type(value).__name__
-    if is_mapping(value):
-        return f"a {name} with the keys {', '.join(map(repr, list(value)[:8]))}{', ...' * (len(value) > 8)}"
+cdef object with_candidates(object value):
+    """Return the same value, with a `Candidate` in place of each tuple of scalars."""
+    if is_tuple_of_scalars(value):
+        return Candidate(value, value)
     if is_sequence(value):
-        return f"a {name} of {len(value)} items"
-    if hasattr(value, "shape"):
-        return f"{'an array' if type(value) is ndarray else 'a ' + name} of the shape {tuple(value.shape)}"
-    return "None" if value is None else f"a value of the type {name}"
+        return like(value, [with_candidates(leaf) for leaf in value])
+    if is_mapping(value):
+        return like(value, [with_candidates(leaf) for leaf in value.values()])
+    return value
+
+
+cdef inline bint is_number(object value):
+    return type(value) is float or type(value) is int or type(value) is float64
+
+
+cdef class Combiner:
+    """One of the built-in operations: ``"sum"``, ``"max"`` or ``"min"``. `codec` knows the types of libraries."""
+
+    def __init__(self, str op, codec):
+        self.ufunc = {"sum": np.add, "max": np.maximum, "min": np.minimum}[op]
+        self.codec = codec
+
+    cdef object combined(self, object left, object right, bint owns_left, bint owns_right):
+        """Return the combination of two values. It may be in the memory of one that the caller owns.
+
+        Raises
+        ------
+        Mismatch
+        """
+        if type(left) is ndarray and type(right) is ndarray:
+            return self.combined_arrays(<ndarray>left, <ndarray>right, owns_left, owns_right)
+        if self.ufunc is add and is_number(left) and is_number(right):
+            return left + right
+        if type(left) is Candidate or type(right) is Candidate:
+            return self.combined_candidates(left, right)
+        if is_sequence(left) or is_sequence(right):
+            if not (is_sequence(left) and is_sequence(right) and len(left) == len(right)):
+                raise Mismatch(described(left), described(right))
+            return like(left, [self.combined(a, b, owns_left, owns_right) for a, b in zip(left, right)])
+        if is_mapping(left) or is_mapping(right):
+            if not (is_mapping(left) and is_mapping(right) and left.keys() == right.keys()):
+                raise Mismatch(described(left), described(right))
+            return like(left, [self.combined(leaf, right[key], owns_left, owns_right) for key, leaf in left.items()])
+        result = combined_leaves(self.ufunc, left, right, self.codec.adapter_of(left) or self.codec.adapter_of(right))
+        if self.ufunc is add and is_boolean(result):
+            self.has_added_booleans = True
+        return result
+
+    cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right):
+        cdef object ufunc = self.ufunc
+        if not cnp.PyArray_SAMESHAPE(left, right):
+            raise Mismatch(described(left), described(right))
+        if ufunc is add and cnp.PyArray_ISBOOL(left) and cnp.PyArray_ISBOOL(right):
+            self.has_added_booleans = True
+        if not (cnp.PyArray_ISNUMBER(left) and cnp.PyArray_EquivArrTypes(left, right) and is_dense(left)):
+            try:
+                return np.asarray(ufunc(left, right, order="C"))
+            except TypeError as error:
+                raise Mismatch.of_types(left, right) from error
+        if owns_left:
+            return ufunc(left, right, out=left)
+        if owns_right and cnp.PyArray_IS_C_CONTIGUOUS(left) == cnp.PyArray_IS_C_CONTIGUOUS(right):
+            return ufunc(left, right, out=right)
+        return ufunc(left, right, out=empty_like(left))
+
+    cdef object combined_candidates(self, object left, object right):
+        """Combine two values of which at least one is a `Candidate`."""
+        left_items = left.by_item if type(left) is Candidate else left
+        right_items = right.by_item if type(right) is Candidate else right
+        if type(left) is not type(right):
+            return self.combined(left_items, right_items, False, False)
+        try:
+            whole = (max if self.ufunc is np.maximum else min)(left.whole, right.whole)
+        except TypeError as error:
+            raise Mismatch(described(left), described(right), "put tuples that Python can compare") from error
+        try:
+            return Candidate(whole, self.combined(left_items, right_items, False, False))
+        except Mismatch:
+            return Candidate(whole, None)
+
+    cdef object without_candidates(self, object value):
+        """Return the same value, with the best tuple in place of each `Candidate`."""
+        if type(value) is Candidate:
+            if value.by_item is not None and value.by_item != value.whole:
+                self.disputed = value
+            return value.whole
+        if is_sequence(value):
+            return like(value, [self.without_candidates(leaf) for leaf in value])
+        if is_mapping(value):
+            return like(value, [self.without_candidates(leaf) for leaf in value.values()])
+        return value

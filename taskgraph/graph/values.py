@@ -10,8 +10,8 @@ from typing import Any
 
 from taskgraph.tasks.codec import Codec
 
-_LIBRARIES = ("torch",)
-"""Each has a module in `taskgraph.graph.adapters`, with its `TYPES`, and the functions `reduce` and `copy`."""
+_LIBRARIES = ("torch", "pandas", "xarray")
+"""Each has a module in `taskgraph.graph.adapters`."""
 
 
 class GraphCodec(Codec):
@@ -24,13 +24,22 @@ class GraphCodec(Codec):
 
     def reducers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the functions that reduce objects for pickle, by type."""
-        return super().reducers() | {cls: adapter.reduce for cls, adapter in self._loaded_adapters().items()}
+        adapters = self._loaded_adapters().items()
+        return super().reducers() | {cls: adapter.reduce for cls, adapter in adapters if hasattr(adapter, "reduce")}
 
     def copy(self, value: object) -> object:
         """Return an equal object that shares no mutable data with `value`."""
         adapter = self._adapters.get(type(value))
-        copied = None if adapter is None else adapter.copy(value)
+        copied = adapter.copy(value) if adapter is not None and hasattr(adapter, "copy") else None
         return super().copy(value) if copied is None else copied
+
+    def adapter_of(self, value: object) -> ModuleType | None:
+        """Return the module of `taskgraph.graph.adapters` for the type of a value, or for one of its bases."""
+        adapters = self._loaded_adapters()
+        for cls in type(value).__mro__:
+            if cls in adapters:
+                return adapters[cls]
+        return None
 
     def _loaded_adapters(self) -> dict[type, ModuleType]:
         for library in self._unseen:

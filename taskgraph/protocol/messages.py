@@ -61,6 +61,8 @@ class Topic(IntEnum):
     """To the parent: the times of the tasks of a subtree (`balance.Report`)."""
     RESULTS = 20
     """To the parent, and then to the children: what tasks have returned from ``exit`` (`engine.worker.results`)."""
+    WARNING = 21
+    """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
 
 
 class Copy(NamedTuple):

@@ -14,6 +14,7 @@ import pickle
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -92,6 +93,10 @@ class Codec:
         if type(value) in _PLAIN:
             return value
         return self.decode(self.encode(value))
+
+    def adapter_of(self, value: object) -> ModuleType | None:
+        """Return the module of `taskgraph.graph.adapters` for the type of a value. Only a graph has any."""
+        return None
 
     def dump_dtype(self, dtype: np.dtype[Any]) -> bytes:
         """Return a dtype as bytes."""

@@ -38,17 +38,20 @@ class CollectiveChannel(Protocol):
         """The end that a processor has among its `outs`; None if this task gives no value."""
 
     function: Combine | None
-    """The operation, if it is the user's."""
+    """The operation, if it is the user's, or Python's `max` or `min`."""
 
 
 def checked_operation(call: str, op: object) -> tuple[str, Combine | None]:
-    """Return the name of an operation, which is the same in all processes, and its function if that is the user's."""
+    """Return the name of an operation, which is the same in all processes, and its function if it has to be known.
+
+    That is the user's function, or Python's `max` or `min`, which differ from ``"max"`` and ``"min"`` for tuples.
+    """
     if isinstance(op, str) and op.lower() in _SAME_AS:
         return op.lower(), None
     mpi = sys.modules.get("mpi4py.MPI")
     for name, functions in _SAME_AS.items():
         if any(op is function for function in functions) or (mpi is not None and op is getattr(mpi, name.upper())):
-            return name, None
+            return name, op if op is max or op is min else None
     if not callable(op):
         mean = ": for a mean, divide the sum by the number of tasks" if op in ("mean", "avg", "average") else ""
         raise UsageError(f"{call}: op={op!r} is not 'sum', 'max', 'min' or a function of two values{mean}")

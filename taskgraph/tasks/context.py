@@ -154,8 +154,9 @@ class Context:
             The name of the collective, as for any channel.
         op
             ``"sum"``, ``"max"`` or ``"min"``, element by element: of numbers, arrays, tensors or sparse matrices, or of
-            lists, tuples or dicts of these. Or a function ``op(a, b)`` of two whole values, where `a` is from the tasks
-            with the lower ids. It may change and return `a`. Any process may call it, so it must read no state.
+            lists, tuples or dicts of these. Python's `max` and `min` do the same, but compare a tuple of scalars as a
+            whole. Or a function ``op(a, b)`` of two whole values, where `a` is from the tasks with the lower ids. It
+            may change and return `a`. Any process may call it, so it must read no state.
         among
             The ids of the tasks that take part; None: all. Each of them gives the same group.
 
@@ -356,7 +357,7 @@ class Context:
             if not isinstance(among, Iterable):
                 raise UsageError(f"{kind}: among={among!r} is no group: give a list or a range of task ids")
             among = tuple(among)
-        key = kind, tag, among, root, name
+        key = kind, tag, among, root, op if op is max or op is min else name
         try:
             known: CollectiveChannel | None = self._outbound.get(key)
         except TypeError:  # not hashable, so not valid: `_make_collective` says why
@@ -374,9 +375,10 @@ class Context:
         root = None if kind.startswith("all") else self._task_id(root, f"{kind}: root=")
         name = checked_operation(kind, op)[0] if kind.endswith("reduce") else ""
         collective = CollectiveId(kind, checked_tag(tag), group, root, name)
-        if (collective,) not in self._outbound:  # other arguments may have named it
-            self._outbound[(collective,)] = self._maker.collective(collective, self._task)
-        made: CollectiveChannel = self._outbound[(collective,)]
+        key = collective, op is max or op is min, None
+        if key not in self._outbound:  # other arguments may have named it
+            self._outbound[key] = self._maker.collective(collective, self._task)
+        made: CollectiveChannel = self._outbound[key]
         return made
 
     def _replace(self, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]) -> None:

@@ -26,8 +26,8 @@ def _key_of(collective: CollectiveId) -> int:
 class Collectives:
     """Makes the ends of collectives for the tasks of a rank, and connects them in each generation."""
 
-    def __init__(self, rank: Rank, runner: GraphRunner) -> None:
-        self._rank, self._runner = rank, runner
+    def __init__(self, rank: Rank, runner: GraphRunner, warn: Callable[[str, str], None]) -> None:
+        self._rank, self._runner, self._warn = rank, runner, warn
 
     def adopt(self, decision: Decision, way: Callable[[TaskId], Port | None]) -> None:
         """Enter a generation. `way` returns the connection to a task, or None for a task of this rank."""
@@ -43,7 +43,7 @@ class Collectives:
         found = self._running.get(collective)
         if found is None:
             work = self._plan(collective._replace(tag=""))
-            found = Collective(self._runner, collective, _key_of(collective), work, self._way)
+            found = Collective(self._runner, collective, _key_of(collective), work, self._way, self._warn)
             self._running[collective] = found
         return found
 

@@ -25,6 +25,7 @@ from taskgraph.engine.worker.balancing import Balancing
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds, Composing
 from taskgraph.engine.worker.control import NAP_S, Control
+from taskgraph.engine.worker.job_warnings import JobWarnings
 from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
@@ -106,12 +107,15 @@ class Worker:
         self._member = FastMember(rank, host, epochs=config.epochs, every=config.snapshot_grid, fast_commit=FastCommit)
         codec = definition.codec()
         self._runner = GraphRunner(codec) if definition.is_graph else EpochRunner(codec)
-        self._collectives = Collectives(rank, self._runner) if isinstance(self._runner, GraphRunner) else None
         self._transport: Transport | None = None
         if connect is not None:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
+        self._warnings = JobWarnings(rank, self._transport)
+        self._collectives: Collectives | None = None
+        if isinstance(self._runner, GraphRunner):
+            self._collectives = Collectives(rank, self._runner, self._warnings.warn)
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         ends = ChannelEnds(self._runner, self._messenger, self._collectives)
@@ -291,6 +295,7 @@ class Worker:
             self._transport.adopt(decision.generation)
         self._composing.adopt(decision)
         self._balancing.adopt(decision)
+        self._warnings.adopt(decision)
         self._messenger.adopt(decision, self._composing.routes.to)
         if self._collectives is not None:
             self._collectives.adopt(decision, self._composing.routes.to)
@@ -585,6 +590,9 @@ class Worker:
             return
         if kind is Topic.RESULTS:  # never at once: passing them on may wait
             self._queue.append((self._on_results, (data,)))
+            return
+        if kind is Topic.WARNING:
+            self._warnings.receive(data)
             return
         if kind is Topic.TIMES:
             self._balancing.receive(epoch, data)

@@ -1,4 +1,7 @@
-"""How the values of libraries travel between the tasks of a graph: one file for each library.
+"""How the values of libraries travel between the tasks of a graph, and are combined: one file for each library.
+
+Each has its `TYPES`, and the function `extremum` for ``"max"`` and ``"min"``. It may have `reduce` and `copy` for a
+faster transfer than that of pickle, and `compare_labels` if its values have labels.
 
 It may import `graph`, and all layers below. Read `torch.py` first.
 """

@@ -35,6 +35,13 @@ def copy(tensor: Any) -> Any:
     return dense.permute(_inverse(order)).detach().requires_grad_(tensor.requires_grad)
 
 
+def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
+    """Return the maximum or the minimum of two tensors. A number may stand in for one."""
+    device = (left if isinstance(left, torch.Tensor) else right).device
+    left, right = (one if isinstance(one, torch.Tensor) else torch.tensor(one, device=device) for one in (left, right))
+    return getattr(left, ufunc.__name__)(right)
+
+
 def _is_plain(tensor: Any) -> bool:
     is_special = tensor.is_quantized or tensor.is_nested or tensor.is_meta or vars(tensor)
     return tensor.layout is torch.strided and not is_special

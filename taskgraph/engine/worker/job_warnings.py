@@ -1,0 +1,42 @@
+"""Warnings that any rank may have a reason for, and that the job prints once."""
+
+from __future__ import annotations
+
+import json
+
+from taskgraph.ids import Rank
+from taskgraph.notices import say
+from taskgraph.protocol.decision import Decision
+from taskgraph.protocol.messages import Topic
+from taskgraph.protocol.tree import tree_place
+from taskgraph.system.transport import Transport
+
+
+class JobWarnings:
+    """Passes the first warning on each subject up the commit tree, whose root prints it.
+
+    The warning travels ahead of the rank's report of the epoch, so it reaches the root before the job can end.
+    """
+
+    def __init__(self, rank: Rank, transport: Transport | None) -> None:
+        self._rank, self._transport = rank, transport
+        self._parent: Rank | None = None
+        self._subjects: set[str] = set()
+
+    def adopt(self, decision: Decision) -> None:
+        """Enter a generation."""
+        self._parent = tree_place(decision.live, self._rank).parent
+
+    def warn(self, subject: str, text: str) -> None:
+        """Have a warning printed, unless there was one on this subject."""
+        if subject in self._subjects:
+            return
+        self._subjects.add(subject)
+        if self._parent is None or self._transport is None:
+            say(text)
+        else:
+            self._transport.send_control(self._parent, Topic.WARNING, 0, json.dumps([subject, text]).encode())
+
+    def receive(self, data: bytes) -> None:
+        """Handle the warning of a child."""
+        self.warn(*json.loads(data))
