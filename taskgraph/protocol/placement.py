@@ -243,7 +243,7 @@ def assign(
     workers = workers_among(len(hosts), backups, placement)
     pieces = min(num_tasks, PIECES * workers)
     candidates = ranks if placement != "dedicated" or workers == len(hosts) else ranks[workers:]
-    groups = BackupGroups(ranks[:workers], candidates, dict(enumerate(hosts)), backups)
+    groups = BackupGroups(ranks[:workers], candidates, {rank: hosts[rank] for rank in ranks}, backups)
 
     def with_backups(primary: Rank) -> tuple[Rank, ...]:
         load = groups.of(primary)
