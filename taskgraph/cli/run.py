@@ -236,11 +236,15 @@ def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentComman
 
 def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
     # Slurm is asked only now: the job may have been cancelled while it wrote its checkpoint.
-    if slurm.was_cancelled(os.environ):
-        say(f"job {job} was cancelled, and is not queued again: submit it anew to resume")
-        return
-    say(f"Slurm queues job {job} again")
-    slurm.requeue(job, os.environ, broken_hosts)
+    match slurm.fate(os.environ):
+        case slurm.BatchFate.CANCELLED:
+            say(f"job {job} was cancelled, and is not queued again: submit it anew to resume")
+        case slurm.BatchFate.QUEUED:
+            say(f"Slurm has requeued job {job} by itself: it resumes unless it is cancelled")
+            slurm.exclude(job, os.environ, broken_hosts)
+        case slurm.BatchFate.TO_BE_QUEUED:
+            say(f"Slurm queues job {job} again")
+            slurm.requeue(job, os.environ, broken_hosts)
 
 
 def _described(launch: Launch) -> Iterator[str]:

@@ -26,6 +26,7 @@ _SLURMD_PORT = 6818
 _LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
 _ENDED_BY_SLURM = ("TimeLimit", "NodeDown")
 _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
+_TEXTS_OF_USER = re.compile(r"\sJobName=.*?(?=\sUserId=\S+ GroupId=)|\s(?:Command|SubmitLine|Comment)=.*", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,19 +212,30 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
     return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS
 
 
-def was_cancelled(environ: Mapping[str, str]) -> bool:
-    """Return True if somebody has cancelled the batch job. A requeue would bring it back.
+class BatchFate(Enum):
+    """What becomes of a batch job whose program has stopped before its end."""
+
+    CANCELLED = auto()
+    """Somebody has cancelled it. A requeue would bring it back."""
+    QUEUED = auto()
+    """Slurm has requeued it. It refuses a second requeue, unless the job was cancelled meanwhile."""
+    TO_BE_QUEUED = auto()
+    """It ends unless it is requeued."""
+
+
+def fate(environ: Mapping[str, str]) -> BatchFate:
+    """Ask Slurm what becomes of the batch job.
 
     Raises
     ------
     UsageError
         Slurm does not answer.
     """
-    return shows_cancellation(_fields({**environ, "SLURM_TIME_FORMAT": "%s"}), environ.get("SLURM_RESTART_COUNT", "0"))
+    return shown_fate(_fields({**environ, "SLURM_TIME_FORMAT": "%s"}), environ.get("SLURM_RESTART_COUNT", "0"))
 
 
-def shows_cancellation(fields: Mapping[str, str], restarts: str) -> bool:
-    """Return True if the fields of ``scontrol show job`` are those of a job that ``scancel`` is ending.
+def shown_fate(fields: Mapping[str, str], restarts: str) -> BatchFate:
+    """Return what the fields of ``scontrol show job`` say of a job whose batch script still runs.
 
     As long as the batch script runs, the state is ``COMPLETING`` whatever ends the job, and the signal is SIGTERM. So a
     cancellation is an end for which Slurm shows no reason of its own.
@@ -235,14 +247,17 @@ def shows_cancellation(fields: Mapping[str, str], restarts: str) -> bool:
     restarts
         How often the job had been requeued when this run began.
     """
-    if fields.get("JobState") in _LIVES or fields.get("Restarts", restarts) != restarts:
-        return False
-    if fields.get("Reason") in _ENDED_BY_SLURM:
-        return False
+    if fields.get("JobState") == "CANCELLED":
+        return BatchFate.CANCELLED
+    if fields.get("Restarts", restarts) != restarts:
+        return BatchFate.QUEUED
+    if fields.get("JobState") in _LIVES or fields.get("Reason") in _ENDED_BY_SLURM:
+        return BatchFate.TO_BE_QUEUED
     # Slurm sets PreemptTime when the grace time begins, and again when it ends the job. `scancel` within the grace time
     # sets only EndTime. The two come from separate readings of the clock.
     preempted, ended = fields.get("PreemptTime", ""), fields.get("EndTime", "")
-    return not (preempted.isdecimal() and ended.isdecimal() and int(ended) - int(preempted) <= 1)
+    is_preempted = preempted.isdecimal() and ended.isdecimal() and int(ended) - int(preempted) <= 1
+    return BatchFate.TO_BE_QUEUED if is_preempted else BatchFate.CANCELLED
 
 
 def seconds_left(environ: Mapping[str, str]) -> float:
@@ -272,8 +287,17 @@ def requeue_deserted(environ: Mapping[str, str]) -> bool:
 
 
 def _fields(environ: Mapping[str, str]) -> dict[str, str]:
-    output = _ask(["scontrol", "-o", "show", "job", job_id(environ)], environ)
-    return dict(field.partition("=")[::2] for field in output.split())
+    return parse_job(_ask(["scontrol", "-o", "show", "job", job_id(environ)], environ))
+
+
+def parse_job(line: str) -> dict[str, str]:
+    """Return the fields that Slurm itself has set in a line of ``scontrol -o show job``.
+
+    Slurm does not quote the texts of the user, so an argument ``EndTime=100`` of the script looks like a field. The
+    name of the job stands before all that we need, and the other texts stand behind it.
+    """
+    words = _TEXTS_OF_USER.sub("", line).split()
+    return dict(word.partition("=")[::2] for word in reversed(words))
 
 
 def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -> None:
@@ -284,13 +308,22 @@ def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -
     UsageError
         Slurm refuses, or does not answer.
     """
-    if not without:
-        _ask(["scontrol", "requeue", job], environ)
-        return
-    before = _fields(environ).get("ExcNodeList", "(null)")
-    excluded = ",".join([before] * (before != "(null)") + list(without))
     with blocked(signal.SIGTERM):  # only a job that waits can be changed, and Slurm ends this script meanwhile
         _ask(["scontrol", "requeue", job], environ)
+        exclude(job, environ, without)
+
+
+def exclude(job: str, environ: Mapping[str, str], hosts: Sequence[str]) -> None:
+    """Keep a job that was requeued away from some hosts.
+
+    Raises
+    ------
+    UsageError
+        Slurm refuses, or does not answer.
+    """
+    if hosts:
+        before = _fields(environ).get("ExcNodeList", "(null)")
+        excluded = ",".join([before] * (before != "(null)") + list(hosts))
         _ask(["scontrol", "update", f"JobId={job}", f"ExcNodeList={excluded}"], environ)
 
 

@@ -49,3 +49,22 @@ def test_a_job_that_reaches_its_time_limit_without_a_warning_is_queued_again(lab
     job.wait_for_line("goes on at step [1-9]")
     assert "Slurm queues job" in job.text()
     assert restarts(lab, job) == 1
+
+
+def test_a_job_that_slurm_has_requeued_is_not_requeued_again(lab, submit, place):
+    job = submit_ring(submit, place, "--nodes=1", "--ntasks-per-node=2")
+    job.wait_for_line("^step 30$")
+    lab.run(HEAD, "scontrol", "requeue", job.number)
+    job.wait_for_line("goes on at step [1-9]")
+    assert "Slurm has requeued job" in job.text(), job.text()
+    assert restarts(lab, job) == 1
+
+
+def test_a_requeued_job_that_is_cancelled_while_it_writes_its_checkpoint_does_not_come_back(lab, submit, place):
+    job = submit_ring(submit, place, "--nodes=1", "--ntasks-per-node=2", ms=4000)
+    job.wait_for_line("step [1-9] of 300")
+    lab.run(HEAD, "scontrol", "requeue", job.number)
+    lab.run(HEAD, "scancel", job.number)
+    assert job.finish() == "CANCELLED", job.text()
+    assert "Slurm queues job" not in job.text(), job.text()
+    assert "goes on at" not in job.text(), job.text()

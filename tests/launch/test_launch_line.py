@@ -248,19 +248,32 @@ def test_slurm_is_asked_about_one_task_of_an_array_and_queues_only_that_again(tm
 
 
 @pytest.mark.parametrize(
-    ("shown", "is_cancelled"),
+    ("shown", "fate"),
     [
-        ("JobState=COMPLETING Reason=None PreemptTime=None EndTime=500", True),
-        ("JobState=COMPLETING Reason=None PreemptTime=480 EndTime=500", True),
-        ("JobState=COMPLETING Reason=None PreemptTime=500 EndTime=500", False),
-        ("JobState=COMPLETING Reason=TimeLimit PreemptTime=None EndTime=500", False),
-        ("JobState=COMPLETING Reason=BeginTime Restarts=1", False),
-        ("JobState=RUNNING Reason=None PreemptTime=None EndTime=620", False),
+        pytest.param("JobState=COMPLETING Reason=None PreemptTime=None EndTime=500", "CANCELLED", id="scancel"),
+        pytest.param("JobState=COMPLETING Reason=None PreemptTime=480 EndTime=500", "CANCELLED", id="in grace time"),
+        pytest.param("JobState=COMPLETING Reason=None PreemptTime=500 EndTime=500", "TO_BE_QUEUED", id="preemption"),
+        pytest.param("JobState=COMPLETING Reason=TimeLimit PreemptTime=None EndTime=500", "TO_BE_QUEUED", id="limit"),
+        pytest.param("JobState=COMPLETING Reason=BeginTime Restarts=1", "QUEUED", id="requeued by Slurm"),
+        pytest.param("JobState=CANCELLED Reason=None Restarts=1", "CANCELLED", id="requeued, and then cancelled"),
+        pytest.param("JobState=RUNNING Reason=None PreemptTime=None EndTime=620", "TO_BE_QUEUED", id="warning"),
     ],
-    ids=["scancel", "scancel in the grace time", "preemption", "time limit", "requeued by Slurm", "warning"],
 )
-def test_a_job_counts_as_cancelled_if_it_ends_and_slurm_has_no_reason_of_its_own(shown, is_cancelled):
-    assert slurm.shows_cancellation(dict(field.split("=") for field in shown.split()), "0") is is_cancelled
+def test_a_job_is_to_be_queued_unless_it_was_cancelled_or_slurm_has_queued_it(shown, fate):
+    assert slurm.shown_fate(slurm.parse_job(shown), "0") is slurm.BatchFate[fate]
+
+
+def test_the_name_the_arguments_and_the_comment_of_a_job_do_not_pass_for_its_fields():
+    fields = slurm.parse_job(
+        "JobId=7 JobName=a Restarts=5 UserId=me(1) GroupId=us(1) JobState=RUNNING Restarts=0 EndTime=900 "
+        "Command=job.sh SubmitLine=sbatch job.sh EndTime=100 PreemptTime=100 WorkDir=/ Comment=JobState=CANCELLED\n"
+    )
+    assert [fields.get(key) for key in ("JobState", "Restarts", "EndTime", "PreemptTime")] == [
+        "RUNNING",
+        "0",
+        "900",
+        None,
+    ]
 
 
 def test_the_threads_of_a_rank_do_not_share_one_core():
