@@ -16,6 +16,13 @@ _MOST_PARTS, _MOST_BYTES = 64, 1 << 20
 
 def checksum_of_item(item: object) -> int:
     """Return a checksum of the numbers, strings and short arrays in an item. It reads only the first of many."""
+    try:
+        return checksum(_parts_of(item))
+    except Exception:  # as from a mapping that loads its values on demand. Such an item is not compared
+        return 0
+
+
+def _parts_of(item: object) -> list[object]:
     todo, parts = [item], list[object]()
     while todo and len(parts) < _MOST_PARTS:
         value = todo.pop()
@@ -28,4 +35,4 @@ def checksum_of_item(item: object) -> int:
             is_data(value) and size_of_data(value) <= _MOST_BYTES and getattr(value, "dtype", None) != np.dtype(object)
         ):
             parts.append(checksum_of_data(value))
-    return checksum(parts)
+    return parts

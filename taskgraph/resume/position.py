@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from taskgraph.state.adapter import libraries
 from taskgraph.state.sources import innermost, within_source
+
+log = logging.getLogger(__name__)
 
 
 class Batching(NamedTuple):
@@ -60,7 +63,11 @@ def batching_of(source: Iterable[Any]) -> Batching | None:
 
 def _first_in(source: object) -> Batching | None:
     answers = (find(one) for one in within_source(source) for find in libraries.batchings)
-    return next((one for one in answers if one is not None), None)
+    try:
+        return next((one for one in answers if one is not None), None)
+    except Exception:  # the answer serves only a resume on other ranks, which then begins the epoch again
+        log.debug("an adapter cannot tell how a loader deals its samples", exc_info=True)
+        return Batching()
 
 
 def least_batching(now: Batching, steps: int | None, ranks: int) -> Batching | None:

@@ -21,6 +21,30 @@ _CALLS: type = type(iter(int, 1))
 """The iterator that calls a function again and again. One of a library may have its state in the function."""
 
 
+_WRAPPERS: tuple[Any, ...] = enumerate, zip, map, filter, itertools.islice
+"""To make one of these calls `__iter__` of the iterators that it takes its elements from."""
+
+
+class _Continued:
+    """Hands on the elements of an iterator whose `__iter__` must not be called again, since that may rewind it."""
+
+    def __init__(self, iterator: Any) -> None:
+        self.iterator = iterator
+
+    def __iter__(self) -> _Continued:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self.iterator)
+
+
+def _may_rewind(value: object) -> bool:
+    """Return whether an object is an iterator that has no `__iter__`, or one that does more than to return it."""
+    begin = getattr(type(value), "__iter__", None)
+    does_more = isinstance(begin, types.FunctionType) and begin.__code__.co_code != _Continued.__iter__.__code__.co_code
+    return hasattr(type(value), "__next__") and (begin is None or does_more)
+
+
 class Position(NamedTuple):
     """How to make an iterator again that continues at the same element.
 
@@ -55,7 +79,22 @@ def position_of(iterator: Any) -> Position:
         return Position(make, arguments, ())
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         make, arguments, *state = iterator.__reduce__()
+    if make in _WRAPPERS:
+        arguments = tuple(one.iterator if type(one) is _Continued else one for one in arguments)
     return Position(make, arguments, tuple(_copied(one) for one in state if one is not None))
+
+
+def _arguments(position: Position) -> tuple[Any, ...]:
+    if position.make not in _WRAPPERS:
+        return position.arguments
+    return tuple(_Continued(one) if _may_rewind(one) else one for one in position.arguments)
+
+
+def reduce_wrapper(value: Any) -> tuple[Any, ...] | None:
+    """Return how to make an iterator such as an `enumerate` again without rewinding another. None: pickle can."""
+    if type(value) not in _WRAPPERS or not any(map(_may_rewind, (position := position_of(value)).arguments)):
+        return None
+    return position.make, _arguments(position), *position.state
 
 
 def _copied(state: Any) -> Any:
@@ -67,7 +106,7 @@ def _copied(state: Any) -> Any:
 
 def _made(position: Position) -> Any:
     """Return a new iterator."""
-    made = position.make(*position.arguments)
+    made = position.make(*_arguments(position))
     for state in position.state:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             made.__setstate__(_copied(state))

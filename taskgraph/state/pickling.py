@@ -38,6 +38,7 @@ from taskgraph.state.dict_views import reduce_dict_view
 from taskgraph.state.entries import LeftOut
 from taskgraph.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.state.generators import reduce_generator
+from taskgraph.state.iterators import reduce_wrapper
 from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
@@ -317,6 +318,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return made
         if isinstance(value, type):
             return _with_full_name(value, super().reducer_override(value))
+        if wrapper := reduce_wrapper(value):
+            return wrapper
         if type(value).__module__ == "itertools":
             return reduced(value)
         for memory in self._memory:

@@ -212,6 +212,8 @@ def _checked(keep: object, scratch: Iterable[str]) -> list[str]:
 def _source(what: Sequence[Any]) -> Iterable[Any] | None:
     if not what or (len(what) == 1 and what[0] is None):
         return None
+    if len(what) == 1 and isinstance(what[0], Iterable) and getattr(what[0], "ndim", 0) != 0:
+        return what[0]  # a tensor of one integer would pass for that integer
     try:
         return range(*map(operator.index, what))
     except TypeError:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, cast
 
-from taskgraph.errors import UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.notices import say
 from taskgraph.resume.last_item import checksum_of_item
 from taskgraph.resume.position import Batching, batching_of
@@ -24,6 +24,8 @@ from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.state.walk import Unkeepable, reach
+
+_END = object()
 
 
 class Items:
@@ -54,7 +56,7 @@ class Items:
         self.has_ended = False
         self.length: int | None = None
         if isinstance(source, Sized):
-            with suppress(TypeError):  # a loader has no length if its data set has none
+            with suppress(Exception):  # a loader has no length if its data set has none, and `for` does not ask
                 self.length = len(source)
 
     def begin(self) -> Iterator[Any]:
@@ -65,13 +67,22 @@ class Items:
 
     def stride(self, items: Iterator[Any], count: int) -> Iterator[Any]:
         """Yield at most so many of the items. A boundary may follow the last one."""
-        yield from itertools.islice(items, count - 1)
-        self._before_last()
-        for item in itertools.islice(items, 1):
-            self.last = checksum_of_item(item)
-            if self.moves_back:
-                self.last_as_saved = checksum_of_item(self._as_saved(item))
+        # Like a `for` loop, this calls only `next`, and not again behind the end. `islice` would call `__iter__`,
+        # by which a reader that is its own iterator rewinds.
+        for left in reversed(range(count)):
+            if not left:
+                self._before_last()
+            if (item := next(items, _END)) is _END:
+                return
+            if not left:
+                self.last = checksum_of_item(item)
+                if self.moves_back:
+                    self.last_as_saved = checksum_of_item(self._as_saved(item))
             yield item
+
+    def ends_at(self, step: int) -> bool:
+        """Return whether it is known that no item follows so many. The length of most iterables is only a hint."""
+        return False
 
     def _as_saved(self, item: Any) -> Any:
         for move in self.moves_back:
@@ -146,12 +157,18 @@ class _Indexed(Items):
     def stride(self, items: Iterator[Any], count: int) -> Iterator[Any]:
         return itertools.islice(items, count)
 
+    def ends_at(self, step: int) -> bool:
+        return step == self.length
+
 
 class _Listed(_Indexed):
     """The items of a list, or all numbers from 0 on."""
 
     def begin(self) -> Iterator[Any]:
         return iter(self._source)
+
+    def ends_at(self, step: int) -> bool:
+        return isinstance(self._source, Sized) and step >= len(self._source)  # a step may have added to the list
 
     def place(self) -> bytes:
         first = self._source[:1] if isinstance(self._source, list | tuple) else ()
@@ -307,9 +324,14 @@ class _Redrawn(Items):
 
 def _of_adapter(source: Iterable[Any]) -> Items | None:
     lacks_position = adapter_of(type(source)).lacks_position
-    for cursor in filter(None, (cursor_for(source) for cursor_for in libraries.cursors)):
-        return _WithCursor(source, cursor)
-    why = lacks_position and lacks_position(source)
+    try:
+        for cursor in filter(None, (cursor_for(source) for cursor_for in libraries.cursors)):
+            return _WithCursor(source, cursor)
+        why = lacks_position and lacks_position(source)
+    except TaskgraphError:
+        raise
+    except Exception as error:  # these answers only make a resume faster
+        why = f"the adapter of their library has failed with {error!r}"
     return _Redrawn(source, why) if why else None
 
 

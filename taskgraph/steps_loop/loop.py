@@ -169,7 +169,7 @@ class Loop:
                 if self._items.has_ended:
                     return
             stride.left -= count.step - first
-            if stride.left or (count.step == count.steps and self._items.can_go_on):  # other lengths are only hints
+            if stride.left or self._items.ends_at(count.step):
                 stride.left = stride.left or 1
                 return
             if self._meet() and self._has_inner and stride.steps == 1:

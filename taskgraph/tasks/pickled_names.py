@@ -69,6 +69,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("ended generator", "state.generators._ended", "loop.state.suspended._ended"),
     ("continue generator", "state.generators.continue_at", "loop.state.suspended.continue_at"),
     ("position", "state.iterators.Position", "loop.state.iterators.Position"),
+    ("continued iterator", "state.iterators._Continued", ""),
     ("iterator of itertools", "state.cpython.itertools_fields.iterator_of", ""),
     ("csv reader", "state.files._reads_rows", "loop.state.files._reads_rows"),
     ("closed file", "state.files._closed", "loop.state.files._closed"),

@@ -307,3 +307,24 @@ def test_a_version_of_pytorch_with_other_methods_keeps_its_own_iterator(monkeypa
     assert workers.with_batches(iter) is not iter
     monkeypatch.delattr(workers.Batches.__base__, "_shutdown_workers")
     assert workers.with_batches(iter) is iter
+
+
+@pytest.mark.soak
+@needs("accelerate")
+@pytest.mark.parametrize(
+    ("settings", "batches"),
+    [("dispatch_batches=True", "batch_size=2"), ("even_batches=False", "batch_sampler=[[0], [1, 2], [3, 4, 5]]")],
+)
+def test_other_loaders_of_accelerate_run_with_checkpoints(tmp_path, settings, batches):
+    source = f"""
+    import torch
+    from accelerate import Accelerator, DataLoaderConfiguration
+
+    accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration({settings}))
+    total = 0
+    for batch in tg.steps(accelerator.prepare(torch.utils.data.DataLoader(torch.arange(6), {batches}))):
+        total += int(batch.sum())
+    say(total)
+    """
+    done = run(write(tmp_path, source), ranks=None, checkpoint="saved")
+    assert (done.status, done.stdout) == (0, "15\n"), done

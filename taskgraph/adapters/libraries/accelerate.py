@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.adapters import declare, declare_layout
+from taskgraph.adapters import declare, declare_layout, imported
 from taskgraph.adapters.loaders import Batching, register_batching
 
 
@@ -19,8 +19,11 @@ def _batching(loader: Any) -> Batching | None:
     """Return how a loader deals its samples. Accelerate cuts one sequence of batches, whatever their size."""
     if not (type(loader).__module__.startswith("accelerate.") and hasattr(loader, "base_dataloader")):
         return None
-    batches = loader.batch_sampler
-    sampler: Any = getattr(getattr(batches, "batch_sampler", batches), "sampler", None)
+    batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)
+    # Another batch sampler may have a `sampler` too, and still change its order, as one does that groups by length.
+    if getattr(type(batches), "__iter__", None) is not imported("torch.utils.data.BatchSampler").__iter__:
+        return Batching()
+    sampler: Any = batches.sampler
     name = type(sampler).__name__
     if name == "SeedableRandomSampler":
         order = f"seed {sampler.initial_seed} of accelerate"
