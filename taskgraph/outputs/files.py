@@ -8,7 +8,7 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -423,7 +423,8 @@ class OutputFiles:
             if recorder.is_preloaded:
                 blind_from = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
             else:
-                blind_from = 0 if one.flags & os.O_RDWR and self._is_ours(one.path) else None
+                may_overwrite = one.flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
+                blind_from = 0 if may_overwrite and self._is_ours(one.path) else None
             recorder.hold(one.path, one.fd, blind_from)
         for path in self._held.mapped:
             recorder.hold(path, -1, 0)
@@ -437,6 +438,16 @@ class OutputFiles:
         return (self._spent_ns - before) / 1e9
 
     # ---- resuming ----
+
+    def written_by_steps(self, paths: Iterable[str]) -> set[str]:
+        """Return those of some paths that earlier launches of the job have changed in their loops, by any code."""
+        changed: set[str] = set()
+        with self._unrecorded(), suppress(OSError):
+            for logs in map(ChangeLogs, self._places.journals()):
+                files = logs.ownership(logs.spans(), is_strict=False).files
+                changed.update(os.path.join(self._root, path) for path, one in files.items() if one.is_changed)
+            return {path for path in paths if os.path.realpath(path) in changed}
+        return set()
 
     def relocation(self, saved: OutputMark | None) -> Relocation | None:
         """Return how the run was copied or moved since a mark. None: it was not, or only starts from elsewhere."""

@@ -28,7 +28,8 @@ def connect_restored(moved: Callable[[str], str]) -> dict[str, bool]:
             continue
         path = moved(place.path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND * place.appends, 0o666)
+        access = os.O_RDWR if raw.readable() else os.O_WRONLY
+        fd = os.open(path, access | os.O_CREAT | os.O_APPEND * place.appends, 0o666)
         size = os.fstat(fd).st_size
         os.lseek(fd, place.offset if size == place.size else size, os.SEEK_SET)
         os.dup2(fd, raw.fileno(), inheritable=False)

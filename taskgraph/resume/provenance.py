@@ -12,7 +12,7 @@ import secrets
 import stat
 import sys
 import types
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import xxhash
@@ -105,10 +105,19 @@ class Provenance:
         The function that the job runs.
     arguments
         Its arguments. Texts and paths among them may name files.
+    written_by_job
+        Returns those of some files that the job has written itself. It may know of compiled code, which `written`
+        does not.
     """
 
-    def __init__(self, function: types.FunctionType, arguments: Iterable[object], config: Config) -> None:
-        self._config = config
+    def __init__(
+        self,
+        function: types.FunctionType,
+        arguments: Iterable[object],
+        config: Config,
+        written_by_job: Callable[[Sequence[str]], Container[str]] = lambda paths: (),
+    ) -> None:
+        self._config, self._written_by_job = config, written_by_job
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = _digest_of_code(function.__code__)
@@ -187,6 +196,9 @@ class Provenance:
             path_now = with_moves(path, moves)
             if not is_same_content(digest, self._digest(path_now), is_copy=path_now != path):
                 files.append(path)
+        if files:
+            own = self._written_by_job(files)
+            files = [path for path in files if path not in own]
         if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
         now = environment_of(modules.values(), origin["run"])

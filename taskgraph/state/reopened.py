@@ -13,6 +13,7 @@ import io
 import os
 import stat
 import weakref
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 from taskgraph.state.files import DIALECT, WRITER, is_standard_stream
@@ -31,19 +32,22 @@ class WritePlace(NamedTuple):
 waiting: weakref.WeakKeyDictionary[Any, WritePlace] = weakref.WeakKeyDictionary()
 """The raw streams that were restored, and are not connected yet."""
 
+_BUFFERS = io.BufferedWriter, io.BufferedRandom
 _CSV_WRITER = type(csv.writer(io.StringIO()))
 
 
 def _raw(stream: Any) -> Any:
     binary = stream.buffer if type(stream) is io.TextIOWrapper else stream
-    return binary.raw if type(binary) is io.BufferedWriter else binary
+    return binary.raw if type(binary) in _BUFFERS else binary
 
 
 def can_be_reopened(value: object) -> bool:
-    """Return whether an object is a stream that only writes, to an ordinary file that has a name."""
+    """Return whether an object is a stream that only writes, or that appends, to an ordinary file that has a name."""
     try:
         raw = _raw(value)
-        if type(raw) is not io.FileIO or raw.closed or raw.readable() or is_standard_stream(value):
+        if type(raw) is not io.FileIO or raw.closed or is_standard_stream(value):
+            return False
+        if raw.readable() and not raw.mode.startswith("a"):
             return False
         status = os.fstat(raw.fileno())
     except (OSError, ValueError):  # it was detached
@@ -58,7 +62,11 @@ def _place_of(stream: Any) -> WritePlace:
         return waiting[raw]
     fd = raw.fileno()
     appends = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND)
-    return WritePlace(os.readlink(f"/proc/self/fd/{fd}"), os.fstat(fd).st_size, raw.tell(), appends)
+    offset = raw.tell()
+    if raw.readable():
+        with suppress(OSError):  # a text that is being iterated over does not tell
+            offset = min(offset, stream.tell())  # it may have read ahead
+    return WritePlace(os.readlink(f"/proc/self/fd/{fd}"), os.fstat(fd).st_size, offset, appends)
 
 
 def reduce_output(value: Any) -> Reduced | None:
@@ -72,15 +80,15 @@ def reduce_output(value: Any) -> Reduced | None:
     place = _place_of(value)
     if type(value) is io.FileIO:
         return _unconnected, (value.name, value.mode, tuple(place))
-    if type(value) is io.BufferedWriter:
-        return io.BufferedWriter, (value.raw,)
+    if type(value) in _BUFFERS:
+        return type(value), (value.raw,)
     newline = next((one for one in gc.get_referents(value) if type(one) is str and one in ("\r", "\r\n")), None)
     form = value.encoding, value.errors, newline, value.line_buffering, value.write_through
     return _text, (value.buffer, form, vars(value), place.offset)
 
 
 def _unconnected(name: object, mode: str, place: tuple[Any, ...]) -> io.FileIO:
-    raw = io.FileIO(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), mode)
+    raw = io.FileIO(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC), mode)
     raw.name = name
     waiting[raw] = WritePlace(*place)
     return raw

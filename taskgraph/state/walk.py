@@ -380,7 +380,8 @@ def refuse(path: str, value: object) -> None:
     if is_on_disk and is_for_steps() and can_be_reopened(value):
         return
     if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
-        raise Refused(path, "an open file: use comm.open to write in several steps, or open it within each step")
+        how = "open it before the loop" if is_for_steps() else "use comm.open to write in several steps"
+        raise Refused(path, f"an open file: {how}, or open it within each step")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
         raise Refused(path, "a coroutine, which cannot be copied: wait for its result within the step")
     if isinstance(value, types.GeneratorType) and (why := why_not(value)):

@@ -152,7 +152,9 @@ class Session:
         self._heard = Heard.NOTHING
         self._failures = 0
         self._first_boundary: Epoch = 0
-        self._provenance = None if job.config.checkpoint is None else Provenance(function, (), job.config)
+        self._provenance = (
+            None if job.config.checkpoint is None else Provenance(function, (), job.config, files.written_by_steps)
+        )
         self._origin: dict[str, Any] = {}
         self._state = TaskState((None, None, None))
         self._at_end: TaskState | None = None

@@ -128,7 +128,8 @@ def test_a_parallel_hdf5_file(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_file_of_mpi_io(tmp_path):
+@pytest.mark.parametrize("method", ["Write", "Write_ordered"])
+def test_a_file_of_mpi_io(tmp_path, method):
     before = """
         file = MPI.File.Open(comm, "all", MPI.MODE_CREATE | MPI.MODE_WRONLY)
         file.Set_size(0)
@@ -136,7 +137,7 @@ def test_a_file_of_mpi_io(tmp_path):
     after = """
         file.Close()
         say(np.fromfile("all", int))"""
-    killed_twice(tmp_path, before, "\n            file.Write(np.array([step + comm.rank]))", after, ranks=2)
+    killed_twice(tmp_path, before, f"\n            file.{method}(np.array([step + comm.rank]))", after, ranks=2)
 
 
 @pytest.mark.soak

@@ -17,9 +17,10 @@ from taskgraph.adapters import (
     reduce_by_attributes,
     register_generators,
     replace_function,
+    when_steps_begin,
 )
 from taskgraph.adapters.arrays import register_arrays
-from taskgraph.adapters.libraries.torch import accelerators, cursor, workers
+from taskgraph.adapters.libraries.torch import accelerators, cursor, saving, workers
 from taskgraph.adapters.libraries.torch.distributed import (
     DistributedTensor,
     FullySharded,
@@ -136,4 +137,5 @@ register_generators("torch", accelerators.DefaultGenerators())
 register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, fault=accelerators.fault_in)
 register_cursor(cursor.cursor_for)
 register_batching(cursor.batching_of)
+when_steps_begin(saving.announce_saves)
 replace_function("torch.utils.data.DataLoader._get_iterator", workers.with_batches)
