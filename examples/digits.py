@@ -1,6 +1,6 @@
 """Classify handwritten digits by logistic regression. Each task has a share of the training images.
 
-mpirun --with-ft ulfm -n 8 python examples/digits.py
+mpirun -n 8 python examples/digits.py
 """
 
 import numpy as np

@@ -15,7 +15,7 @@ import click
 
 from taskgraph.cli.times import Seconds
 from taskgraph.errors import TaskgraphError
-from taskgraph.testing.chaos import Driver, Reference, Trial, check_command, draws
+from taskgraph.testing.chaos import Driver, Reference, Trial, draws
 from taskgraph.testing.outputs import Outputs
 from taskgraph.testing.proofs import Comparison, Proof
 from taskgraph.trace import POINTS
@@ -51,7 +51,7 @@ class _Range(click.ParamType):  # type: ignore[type-arg]  # generic only in newe
 
 @click.command(
     context_settings={"ignore_unknown_options": True},
-    epilog="Example: taskgraph chaos --runs 50 -- mpirun --with-ft ulfm -n 4 python driver.py",
+    epilog="Example: taskgraph chaos --runs 50 -- mpirun -n 4 python driver.py",
 )
 @click.option("--runs", default=20, show_default=True, type=click.IntRange(1), help="Number of runs with failures.")
 @click.option("--seed", default=0, show_default=True, help="Seed of the first run; each later run adds 1.")
@@ -92,7 +92,6 @@ def chaos(
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # leaves the `with` blocks: ends the job
     try:
-        check_command(command)
         with Outputs(output) as outputs:
             driver = Driver(
                 command=command, timeout_s=timeout, keep=keep, environ=os.environ, outputs=outputs, ignore=ignore

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import typed_json
+from taskgraph.protocol.decision import Decision
 
 STOPPED_EARLY = 75
 """The exit status of a job that was asked to stop early, with a checkpoint to resume from. It is EX_TEMPFAIL."""
@@ -13,6 +15,9 @@ STOPPED_EARLY = 75
 
 ALONE_S = 30.0
 """How long a rank that was declared dead waits for news that the others continue without it, in seconds."""
+
+LONGEST_LINE = 16
+"""How many ranks may become the main one. Each of them costs it a connection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +80,20 @@ class Ending:
             if value is not None
         ]
         return f"{', '.join(location)}: {self.message}" if location else self.message
+
+
+def line_of_succession(decision: Decision, is_watched: Callable[[Rank], bool]) -> list[Rank]:
+    """Return the ranks that may become the main one when a job has finished, in their order.
+
+    That of task 0 is the first. Then come those whose death would be noticed. A spare rank may lack the results, so it
+    follows those with tasks.
+    """
+    layout = decision.layout
+
+    def place(rank: Rank) -> tuple[bool, bool, bool]:
+        return rank != layout.primary(0), not is_watched(rank), not layout.primaries_of(rank)
+
+    return sorted(decision.live, key=place)[:LONGEST_LINE]
 
 
 def without_result(rank: Rank) -> Ending:

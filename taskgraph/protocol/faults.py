@@ -200,7 +200,7 @@ def draw(
     backups
         Whether snapshots are copied to backups, so that a fault may hit during a copy.
     at_end
-        Whether a fault may hit when all tasks have ended. A loop program then loses its result.
+        Whether a fault may hit when all tasks have ended.
     moves
         Whether the job moves tasks. A move has the points of a recovery, and half of the first faults hit there.
     """

@@ -121,6 +121,8 @@ class EndedAttempt:
         The exit status of the program after the job; 0: not known, or success.
     cut_off
         Whether a rank that had the result of the job did not end its program by itself.
+    lacks_result
+        Whether the job has a result, and no rank has come to the end with it.
     interrupted
         The signal by which a person or a batch system asked for the end, even if the job was allowed to stop early; 0:
         none.
@@ -151,6 +153,7 @@ class EndedAttempt:
     survived: bool = False
     program_status: int = 0
     cut_off: bool = False
+    lacks_result: bool = False
     interrupted: int = 0
     hung: bool = False
     killed_rank: bool = False
@@ -239,7 +242,8 @@ def _is_signal_status(status: int) -> bool:
 
 def _was_killed_after_job(last: EndedAttempt) -> bool:
     """Return True if a program was killed that had the result. A launcher that survives deaths then returns 0."""
-    return last.cut_off and not last.program_status and (last.status <= 0 or last.status == 128 + signal.SIGKILL)
+    was_killed = last.cut_off and (last.status <= 0 or last.status == 128 + signal.SIGKILL)
+    return (was_killed or last.lacks_result) and not last.program_status
 
 
 def _status_of_program(last: EndedAttempt) -> int:

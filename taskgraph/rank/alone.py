@@ -104,6 +104,7 @@ def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbea
             checkpoints.open()
         status = worker.run()
         finished = True
+        worker.hand_results_over(is_main=True)
         return status
     except JobEnded as ended:
         observer.failed(ended.ending)

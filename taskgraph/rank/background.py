@@ -121,6 +121,7 @@ class BackgroundThreads:
         self._is_root = site.rank == ROOT
         self._speaks = decision.layout.primary(0) == site.rank
         self._is_pausing = False
+        self._has_main_rank = config.needs.recovers_in_place
         self.account = Account(config, site, decision, ledger, crowding, self._position)
         sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
         lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
@@ -194,23 +195,25 @@ class BackgroundThreads:
     @property
     def has_lost(self) -> bool:
         """Whether any rank is known to be dead. MPI_Finalize would wait for it."""
-        gone = (self._failover.newest or self._decision).gone
+        gone = self.decision.gone
         return bool(gone or self._failover.tombstones) or self._recovery.has_reported
 
     @property
-    def has_result(self) -> bool:
-        """Whether this rank has the result of a loop program, which is that of task 0."""
-        return self._rank_with_result == self._site.rank
+    def decision(self) -> Decision:
+        """The newest decision that this rank knows of."""
+        return self._failover.newest or self._decision
 
-    @property
-    def _rank_with_result(self) -> Rank:
-        return (self._failover.newest or self._decision).layout.primary(0)
+    def has_died(self, rank: Rank) -> bool:
+        """Return whether a rank is known to be dead."""
+        return self._failover.has_died(rank)
 
-    def check_result(self) -> Ending | None:
-        """Return the ending of the job if the rank with the result has died at the end. Print it once in the job."""
-        if not self._failover.has_died(self._rank_with_result):
-            return None
-        ending = without_result(self._rank_with_result)
+    def has_lease(self, rank: Rank) -> bool:
+        """Return whether the host of a rank is known to be alive."""
+        return self.sidecar.has_etcd and self._site.hosts[rank] in (self.sidecar.hosts or ())
+
+    def lose_result(self) -> Ending:
+        """Return the ending of a job whose result has died with the rank of task 0. Print it once in the job."""
+        ending = without_result(self.decision.layout.primary(0))
         self._print_once(ending)
         return ending
 
@@ -237,6 +240,12 @@ class BackgroundThreads:
         if not recovered.decision.is_move:
             self.account.paused(recovered.restored_s)
         self.watching.recovered(recovered)
+
+    def finishing(self) -> None:
+        """Record that the last epoch is finished."""
+        self.watching.finishing()
+        if self._site.attempt is not None and self._has_main_rank:
+            self._site.attempt.expects_result()
 
     def save_before_error(self, generation: Generation) -> str | None:
         """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
@@ -282,7 +291,7 @@ class BackgroundThreads:
     def _make_way(self, ending: Ending) -> None:
         """Exit for the next attempt. The program does not go on, since its job is not over."""
         if (boundary := ending.epoch) is not None:
-            tasks = (self._failover.newest or self._decision).layout.primaries_of(self._site.rank)
+            tasks = self.decision.layout.primaries_of(self._site.rank)
             deadline = time.monotonic() + _SNAPSHOT_S
             while not all(self._slots.find(task, boundary) for task in tasks) and time.monotonic() < deadline:
                 time.sleep(0.001)
@@ -330,7 +339,7 @@ class BackgroundThreads:
         CoordinatorError
         """
         dead = self._failover.tombstones
-        live = (self._failover.newest or self._decision).live
+        live = self.decision.live
         candidates = [rank for rank in live if rank not in dead] or live  # all may be declared dead, but one alive
         if self._site.rank not in candidates[:_PRINTING_RANKS]:
             return False

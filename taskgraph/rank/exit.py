@@ -11,8 +11,9 @@ import signal
 import sys
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from taskgraph._native import exit_guard
 from taskgraph._native.interpreter import exit_argument, forget_exit, note_exits
@@ -29,7 +30,8 @@ from taskgraph.system.mpi_files import own_segments, remove_own_segments
 from taskgraph.system.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.system.processes import Process, open_pidfd
 from taskgraph.system.supervised import SupervisedAttempt
-from taskgraph.system.waiter.fork import leave_finalize_to_waiter
+from taskgraph.system.waiter import fork as waiter
+from taskgraph.system.waiter.pmix import announce_own_death
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -48,7 +50,10 @@ _ALL_KNOW_S = 0.2
 without a peer."""
 
 _ALL_FAIL_S = 1.0
-"""How long a rank that has failed before any job lets the others run, in seconds. One of them may print the reason."""
+"""How long a rank that has failed outside a job lets the others run, in seconds. One of them may print the reason."""
+
+_MAIN_S = 5.0
+"""How long it lets them run if the main rank is among them, which may be storing the results, in seconds."""
 
 BARRIER_S = 60.0
 """How long the ranks wait for each other at the end of the job, in seconds: one may still write a last file."""
@@ -99,6 +104,27 @@ def flush_files() -> None:
                 stream.flush()
 
 
+class _Finished(NamedTuple):
+    """A graph or a call of `taskgraph.run` that has finished, after which the program goes on."""
+
+    status: int
+    communicator: Intracomm
+    is_main: bool
+
+
+class _AfterExitHandlers:
+    """Calls a function when Python has run all exit handlers, also those from before the import of taskgraph.
+
+    Python keeps the arguments of all handlers until the last one has returned, and this object is such an argument.
+    """
+
+    function: Callable[[], None] | None = None
+
+    def __del__(self) -> None:
+        if self.function is not None:
+            self.function()
+
+
 class _Exit:
     """How this process exits when its program ends.
 
@@ -115,12 +141,18 @@ class _Exit:
         Whether the process must exit without MPI_Finalize.
     has_job
         Whether it has begun a job together with the other ranks.
+    finished
+        The last job, if it has a main rank.
+    when_done
+        What has to be called once the program is done with that job. It gets how long the main rank may wait.
     """
 
     def __init__(self) -> None:
         self.status = 0
         self.attempt: SupervisedAttempt | None = None
         self.without_mpi = self.has_job = False
+        self.finished: _Finished | None = None
+        self.when_done: Callable[[float], None] | None = None
         self._pid = os.getpid()
         if detect(os.environ) is not None:
             note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
@@ -144,41 +176,104 @@ class _Exit:
             if attempt is not None and rank is not None and survives(os.environ):
                 attempt.note_driver(rank, status)
 
-    def _fail_early(self, status: int) -> None:
-        """Let a rank that has failed before any job end the others. In MPI_Finalize it would wait for them for ever."""
-        launched, mpi = detect(os.environ), sys.modules.get("mpi4py.MPI")
+    def done_with_job(self, patience_s: float = BARRIER_S) -> None:
+        """Make the call that waits until the program is done with the last job."""
+        when_done, self.when_done = self.when_done, None
+        if when_done is not None and os.getpid() == self._pid:
+            when_done(patience_s)
+
+    def _has_failed(self, status: int) -> bool:
+        """Return whether the program has failed outside a job. To exit with the status of the job is no failure."""
+        if self.finished is None:
+            return bool(status) and not self.has_job
+        return status not in (0, self.finished.status) or _last_error() is not None
+
+    def _end_others(self, status: int) -> None:
+        """End the launch, whose other ranks may wait for this one. In MPI_Finalize it would wait for them for ever."""
+        launched, mpi, job = detect(os.environ), sys.modules.get("mpi4py.MPI"), self.finished
+        waiter.excuse(0)
         if launched is None or launched.size == 1 or mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
             return
         flush_files()
-        time.sleep(_ALL_FAIL_S)
-        if (error := getattr(sys, "last_value", None)) is not None and is_first_to_print(error):
+        if job is not None and job.is_main:  # or its witness would take this exit for a death
+            self.done_with_job(0.0)
+        time.sleep(_ALL_FAIL_S if job is None or job.is_main else _MAIN_S)
+        if (error := _last_error()) is not None and is_first_to_print(error):
             cause = (
                 "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
             )
-            say(f"rank {rank_in(os.environ)} has failed before the job began: {cause}")
-        self.without_mpi = True
-
-    def leave(self) -> None:
-        """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
-        status = self.status or status_of_program()
-        if status and not self.has_job and os.getpid() == self._pid:
-            self._fail_early(status)
+            when = "before the job began" if job is None else "after the job"
+            say(f"rank {rank_in(os.environ)} has failed {when}: {cause}")
         self.tell(status)
-        if self.without_mpi and os.getpid() == self._pid:
+        fail_launch(status)
+
+    def leave(self, afterwards: _AfterExitHandlers) -> None:
+        """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
+        status = status_of_program()
+        if os.getpid() == self._pid and self._has_failed(status):
+            self._end_others(status)
+        status = self.status or status
+        self.done_with_job()
+        self.tell(status)
+        if not self.without_mpi:
+            finalize_if_asked()
+        elif self.finished is None:  # the job has failed, and a further handler might wait for a rank that is gone
+            self._exit_without_mpi(status)
+        else:
+            afterwards.function = lambda: self._exit_without_mpi(status)
+
+    def _exit_without_mpi(self, status: int) -> NoReturn:
+        if os.getpid() == self._pid:
             remove_own_segments(os.environ)
-        if self.without_mpi:
-            flush_files()
+        flush_files()
+        time.sleep(READ_S)
+        is_supervised = bool(from_environment("supervised", os.environ))
+        if self.status:  # the supervisor has been told
+            _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
+        exit_now(status)
+
+
+def fail_launch(status: int) -> NoReturn:
+    """Exit outside a job, so that the other ranks end too, and the launcher returns a failure.
+
+    A launcher with ULFM ends no other rank, and does not tell them of an exit. ``MPI_Abort`` is no help, since the
+    launcher returns 0 if the caller was the last rank. So this rank announces its own death, which makes their calls of
+    MPI fail, and revokes the communicator of the last job, which keeps them from starting another.
+    """
+    remove_own_segments(os.environ)
+    flush_files()
+    if _exit.finished is not None and survives(os.environ) and not waiter.is_in_charge():
+        with suppress(RuntimeError, OSError):  # `MPI.Exception` is a RuntimeError
+            _exit.finished.communicator.Revoke()
             time.sleep(READ_S)
-            is_supervised = bool(from_environment("supervised", os.environ))
-            if self.status:  # the supervisor has been told
-                _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
-            exit_now(status)
-        finalize_if_asked()
+            announce_own_death()
+    time.sleep(READ_S)
+    _exit_at_once(status)
 
 
 def note_job() -> None:
-    """Note that all ranks have begun a job."""
-    _exit.has_job = True
+    """Note that all ranks have begun a job. Exit if one of them has called `fail_launch` since the last one."""
+    if _exit.finished is not None and survives(os.environ) and _exit.finished.communicator.Is_revoked():
+        fail_launch(1)
+    _exit.has_job, _exit.finished = True, None
+    waiter.excuse(0)
+
+
+def note_finished(status: int, communicator: Intracomm, *, is_main: bool) -> None:
+    """Note that a job with a main rank has finished. From now on, an error of the program ends all ranks."""
+    _exit.finished = _Finished(status, communicator, is_main)
+    if not is_main:  # the launcher would end the main rank, which may still be storing the results
+        waiter.excuse(status)
+
+
+def when_done_with_job(function: Callable[[float], None]) -> None:
+    """Call a function when the program ends, or starts its next job. It gets how long the main rank may wait."""
+    _exit.when_done = function
+
+
+def done_with_job() -> None:
+    """Note that the program is about to start another job."""
+    _exit.done_with_job()
 
 
 def note_exit_status() -> None:
@@ -189,12 +284,17 @@ def note_exit_status() -> None:
 
 def status_of_program() -> int:
     """Return the status with which the program has ended. Only exit handlers call this."""
-    if getattr(sys, "last_value", None) is not None:  # Python has printed the traceback of the program
+    if _last_error() is not None:
         return 1
     argument = exit_argument()
     if argument is None:
         return 0
     return argument & 0xFF if isinstance(argument, int) else 1
+
+
+def _last_error() -> BaseException | None:
+    """Return the exception that has ended the program, whose traceback Python has printed."""
+    return getattr(sys, "last_value", None)
 
 
 def _exit_noted(status: Any = None, /) -> NoReturn:
@@ -207,12 +307,14 @@ _exit_at_once = os._exit
 
 def _exit_told(status: int) -> NoReturn:
     """Exit as `os._exit` does, which calls no exit handlers. Without this, the process would seem to be killed."""
+    if _exit.finished is not None and _exit.finished.is_main:
+        _exit.done_with_job()
     _exit.tell(status & 0xFF)
     _exit_at_once(status)
 
 
 _exit = _Exit()
-atexit.register(_exit.leave)  # `taskgraph` imports this file, so the exit handlers of the program run before
+atexit.register(_exit.leave, _AfterExitHandlers())  # handlers that the program registers from now on run before
 
 
 def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:
@@ -232,7 +334,7 @@ def exit_without_mpi(status: int) -> int:
     """
     forget_exit()
     never_finalize()
-    leave_finalize_to_waiter()
+    waiter.leave_finalize_to_waiter()
     _exit.status, _exit.without_mpi = status, True
     return status
 

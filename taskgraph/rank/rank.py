@@ -40,13 +40,16 @@ from taskgraph.rank.background import BackgroundThreads, Shared
 from taskgraph.rank.control import RankControl
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.exit import (
+    done_with_job,
     end_all_ranks,
     exit_through_mpi,
     exit_without_mpi,
     final_barrier,
+    note_finished,
     note_job,
     tell_at_exit,
 )
+from taskgraph.rank.main_rank import MainRank
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.probes.install import probe
 from taskgraph.rank.start.etcd import find_etcd
@@ -57,7 +60,7 @@ from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resu
 from taskgraph.snapshots.hooks import JoinedRanks
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.system.host_directory import HostDir
-from taskgraph.system.launcher import Obstacle, launchers, survives, warn_of_mortality
+from taskgraph.system.launcher import hidden_from_children, launchers, survives, warn_of_lost_daemons, warn_of_mortality
 from taskgraph.system.mpi import open_communicator, open_transport
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
@@ -88,6 +91,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
     """
     job = next(_jobs)
     exit_on_demand()
+    done_with_job()
+    if definition.config.needs.recovers_in_place:
+        waiter.need_ulfm()
     supervised = definition.config.supervised
     attempt = None if supervised is None else replace(SupervisedAttempt.decode(supervised), job=job)
     if attempt is not None:
@@ -108,9 +114,11 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         waiting.append(communicator)
         try:
             site = meet(communicator, definition.config, attempt, job)
-            obstacle = None if attempt is not None else _obstacle_to_waiters(communicator)
+            obstacle = None if attempt is not None else waiter.agree(from_all(communicator, waiter.report()))
             if site.rank == ROOT:
                 warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs, obstacle)
+                if definition.config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
+                    warn_of_lost_daemons(communicator.size, site.machine_count, os.environ, sys.orig_argv)
                 _warn_of_slow_network(site)
             if (compare := definition.hooks.compare) is not None:
                 together(communicator, partial(compare, communicator))
@@ -154,15 +162,6 @@ def _refusal_of_transport() -> Ending | None:
     setting = forced_transport((), os.environ) if survives(os.environ) else None
     why = f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which launches the job again"
     return None if setting is None else Ending(status=1, message=why)
-
-
-def _obstacle_to_waiters(communicator: Intracomm) -> Obstacle | None:
-    """Return why the first rank that needs a waiter has none, or None. If only some ranks have ULFM, none keeps it."""
-    has_ulfm, obstacles = zip(*from_all(communicator, (survives(os.environ), waiter.obstacle())), strict=True)
-    obstacle: Obstacle | None = next(filter(None, obstacles), None)
-    if obstacle is not None and survives(os.environ) and not all(has_ulfm):
-        waiter.give_up(obstacle)
-    return obstacle
 
 
 def _warn_of_slow_network(site: Site) -> None:
@@ -217,6 +216,7 @@ def _run(
         together(communicator, lambda: probe(config, site, directory))
     if config.record is not None:  # a mistake in it shall not show only at the end
         together(communicator, partial(RecordPlace.at, config.record, config.name))
+    main = MainRank(communicator, site) if config.needs.recovers_in_place else None
     access = find_etcd(communicator, config, site, directory)
     coordinator = together(communicator, lambda: _join(config, site, access))
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
@@ -255,7 +255,8 @@ def _run(
             )
             gate.plan = worker.plan
             background.watching.start(worker)
-            return _work(worker, control, background, site, directory, communicator, definition)
+            ending = _work(worker, control, background, definition)
+            return _leave(ending, worker, main, background, site, directory, communicator)
 
 
 def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
@@ -327,53 +328,60 @@ def _worker(
         close_account=background.account.close,
         loss_of_files=background.directory_watch.ending,
         on_recovered=background.recovered,
-        on_finishing=background.watching.finishing,
+        on_finishing=background.finishing,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
     return Worker(definition, site.rank, site.host, decision, connect, snapshots, control), control
 
 
-def _work(
-    worker: Worker,
-    control: RankControl,
-    background: BackgroundThreads,
-    site: Site,
-    directory: HostDir,
-    communicator: Intracomm,
-    definition: JobDefinition,
-) -> int:
-    """Run the worker, and return the status. After a loss or a failure, the process exits without MPI_Finalize."""
-    has_program_ended = definition.config.needs.calls_engine
-    returns_result = definition.returns_result and not has_program_ended
-    if definition.config.needs.recovers_in_place:
+def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:
+    """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
+    needs = definition.config.needs
+    if needs.recovers_in_place:
         waiter.enter_job()
     try:
-        ending = Ending(status=worker.run())
+        with nullcontext() if needs.calls_engine else hidden_from_children(keeps_environ=not definition.is_graph):
+            ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
-    if returns_result and not ending.status:
-        ending = background.check_result() or ending
+    has_one_result = definition.returns_result and not needs.calls_engine and not ending.status
+    if has_one_result and background.has_died(background.decision.layout.primary(0)):
+        ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
     if not ending.message:
         control.left()
         background.end_checkpoints(finished=True)
     background.watching.close(ending, None if ending.message else control.last_position)
+    return ending
+
+
+def _leave(
+    ending: Ending,
+    worker: Worker,
+    main: MainRank | None,
+    background: BackgroundThreads,
+    site: Site,
+    directory: HostDir,
+    communicator: Intracomm,
+) -> int:
+    """Choose the main rank, and return the status. After a loss or a failure, the process exits without MPI."""
+    survived = background.has_lost
+    if not ending.message and not survived:
+        worker.close()
+        survived = survives(os.environ) and not final_barrier(communicator)
+    if main is not None and not ending.message:
+        main.choose(background.decision, background, has_results=worker.has_results)
+        survived |= main.has_moved
+        if main.is_lost:
+            ending = background.lose_result()
+        else:
+            worker.hand_results_over(is_main=main.is_main)
+            note_finished(ending.status, communicator, is_main=main.is_main)
     trace.reached("end", ending)
     waiter.leave_job()
-    survived = background.has_lost
-    if not ending.lost:
-        has_result = not has_program_ended and (not returns_result or background.has_result)
-        _record_end(ending, site, directory, survived=survived, has_result=has_result)
-    if ending.message or survived:
-        return exit_without_mpi(ending.status)
-    worker.close()
-    if survives(os.environ) and not final_barrier(communicator):
-        return exit_without_mpi(ending.status)
-    return exit_through_mpi(ending.status, directory)
-
-
-def _record_end(ending: Ending, site: Site, directory: HostDir, *, survived: bool, has_result: bool) -> None:
-    """Tell the supervisor and the keeper, if there is a supervisor, that the job must not be launched again."""
-    if site.attempt is not None:
-        tell_at_exit(site.attempt, survived=survived, has_result=has_result)
+    if site.attempt is not None and not ending.lost:  # the job must not be launched again
+        tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)
         directory.mark_over()
+    if ending.message or survived:
+        return exit_without_mpi(ending.status)
+    return exit_through_mpi(ending.status, directory)

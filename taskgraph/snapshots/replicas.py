@@ -87,8 +87,7 @@ class JobDefinition:
     codec
         Makes the codec of a rank.
     take_results
-        Gets the results of all tasks when the job has finished, and whether this rank has run task 0. Only a graph has
-        it.
+        Gets the results of all tasks when the job has finished, and whether this is the main rank. Only a graph has it.
     """
 
     config: Config

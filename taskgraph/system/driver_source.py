@@ -28,9 +28,10 @@ def shows_steps(program: Sequence[str]) -> bool:
     return bool(used & _OF_STEPS) and not used & _OF_OTHERS
 
 
-def shows_graph(program: Sequence[str]) -> bool:
-    """Return whether a command is a Python program that uses `taskgraph.Job`, and has no other kind of job."""
-    return _used_by(program) & (_OF_STEPS | _OF_OTHERS) == {"Job"}
+def shows_tasks(program: Sequence[str]) -> bool:
+    """Return whether a command is a Python program that uses `taskgraph.Job` or `run`, and not `steps`."""
+    used = _used_by(program)
+    return bool(used & {"run", "Job"}) and not used & _OF_STEPS
 
 
 def shows_option(program: Sequence[str], option: str) -> bool:

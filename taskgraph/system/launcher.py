@@ -9,8 +9,8 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -43,6 +43,8 @@ class Obstacle(NamedTuple):
 
     reason: str
     """It follows "because" in a warning."""
+    remedy: str = ""
+    """What removes the obstacle, if the user can."""
     allows_ulfm: bool = True
     """Whether ``--with-ft ulfm`` is a way out."""
 
@@ -100,6 +102,32 @@ _RANKS_HERE = re.compile(rb"(?:^|\0)OMPI_COMM_WORLD_LOCAL_SIZE=(\d+)\0")
 LAUNCHERS_OWN = ("PMIX_", "PMI_", "OMPI_", "PRTE_", "HYDRA_", "HYDI_", "MPIR_CVAR_", "I_MPI_")
 """Prefixes of the variables that a launcher sets for its ranks, or a user for MPI. MPI would treat any process that
 inherits them as a rank, and the launcher would wait for it."""
+
+_CONNECTION = re.compile(r"PMIX_(NAMESPACE|SERVER_URI\d*)|PMI_(FD|PORT)|PRTE_LAUNCHED")
+"""The variables by which a process finds the launcher, and claims to be one of its ranks."""
+
+
+@contextmanager
+def hidden_from_children(*, keeps_environ: bool) -> Iterator[None]:
+    """Let the programs that this rank starts within this context use MPI for themselves. MPI must be running.
+
+    With the launcher's variables they would connect to it as this rank, and die or hang in ``MPI_Init``.
+
+    Parameters
+    ----------
+    keeps_environ
+        Leave `os.environ` as it is, and so the children that get a copy of it. A loop saves its changes as state.
+    """
+    hidden = {variable: value for variable, value in os.environ.items() if _CONNECTION.fullmatch(variable)}
+    for variable in hidden:
+        if keeps_environ:
+            os.unsetenv(variable)
+        else:
+            del os.environ[variable]
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
 
 
 def detect(environ: Mapping[str, str]) -> Launched | None:
@@ -170,7 +198,7 @@ def terminal(process: Process) -> bool:
 
 
 ULFM = "OMPI_MCA_mpi_ft_enable"
-"""``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` a graph sets it itself, for its waiters."""
+"""``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` taskgraph sets it, for the waiters."""
 
 
 def survives(environ: Mapping[str, str]) -> bool:
@@ -190,6 +218,25 @@ def survivable_command(ranks: int, argv: Sequence[str]) -> str:
     """Return the command line that starts the program `argv` so that the job survives the death of ranks."""
     python, *arguments = argv or ["python", "driver.py"]
     return shlex.join(["mpirun", "--with-ft", "ulfm", "-n", str(ranks), Path(python).name, *arguments])
+
+
+def _supervised_command(ranks: int, argv: Sequence[str]) -> str:
+    is_plain = len(argv) < 2 or argv[1].endswith(".py")  # else only "python" shows where the program begins
+    return shlex.join(["taskgraph", "run", "-n", str(ranks), *([] if is_plain else ["python"]), *argv[1:]])
+
+
+def warn_of_lost_daemons(ranks: int, machines: int, environ: Mapping[str, str], argv: Sequence[str]) -> None:
+    """Log a warning if Open MPI's launcher may end the job with status 0 before it has finished.
+
+    It exits at once when it loses a daemon, without regard to its ranks. So no waiter can change its status.
+    """
+    if machines > 1 and "PRTE_LAUNCHED" in environ and not from_environment("supervised", environ):
+        log.warning(
+            "this job runs on %d hosts. If mpirun loses one, or its daemon there, it ends the job and may return 0; "
+            "to survive that, start it with: %s",
+            machines,
+            _supervised_command(ranks, argv),
+        )
 
 
 def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
@@ -217,14 +264,13 @@ def warn_of_mortality(
     """
     if ranks == 1 or from_environment("supervised", environ):
         return
-    supervised = shlex.join(["taskgraph", "run", "-n", str(ranks), *argv[1:]])
+    supervised = _supervised_command(ranks, argv)
     if not needs.recovers_in_place:
         log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", supervised)
     elif obstacle is not None or not survives(environ):
+        because, remedy, allows_ulfm = obstacle or ("", "", True)
         other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
-        log.warning(
-            "this job ends when one of its ranks dies%s; to survive that, start it with%s: %s",
-            "" if obstacle is None else f", because {obstacle.reason}",
-            other,
-            survivable_command(ranks, argv) if obstacle is None or obstacle.allows_ulfm else supervised,
-        )
+        start = f"start it with{other}: {survivable_command(ranks, argv) if allows_ulfm else supervised}"
+        advice = f"{remedy}, or {start}" if remedy and allows_ulfm else remedy or start
+        because = because and f", because {because}"
+        log.warning("this job ends when one of its ranks dies%s; to survive that, %s", because, advice)

@@ -137,6 +137,10 @@ class SupervisedAttempt:
         """Record how the job ended. Only the first call has an effect."""
         self._write("ended", ending.encode().decode())
 
+    def expects_result(self) -> None:
+        """Record that the job is about to finish, and that its success needs a rank which has its result."""
+        self._write("expects", "")
+
     def saved(self) -> None:
         """Record that a program with `taskgraph.steps` has a state. It needs as many ranks in each later attempt."""
         self._write("saved", "")
@@ -266,6 +270,8 @@ class SupervisedAttempt:
         if survived:
             self._write("survived", "")
         self.program_ends(None if has_result else 0)
+        if has_result:
+            self._write("result", "")
 
     def program_ends(self, status: int | None) -> None:
         """Record the exit status of this rank. None: it still has to end."""

@@ -18,7 +18,6 @@ from typing import TextIO
 
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.protocol.faults import Fault, draw
-from taskgraph.system.driver_source import shows_graph
 from taskgraph.testing.differences import Differences, in_file, in_printed
 from taskgraph.testing.leftovers import MARKER, SHARED, processes
 from taskgraph.testing.outputs import Outputs, content_of
@@ -28,7 +27,7 @@ from taskgraph.testing.spmd import LeftBehind, RunningJob
 _OWN_FILES = re.compile(r"taskgraph-|ompi\.|openmpi-|prte|pmix|mpich")
 """Matches the names of temporary files of taskgraph and MPI. All other temporary files belong to libraries."""
 
-_MORTAL = re.compile(r"this job ends when one of its ranks dies, because .*")
+_MORTAL = re.compile(r"this job ends when one of its ranks dies.*")
 
 SETTLE_S = 15.0
 """Seconds that processes and files may take to disappear after the launcher has ended."""
@@ -180,7 +179,7 @@ class Driver:
         if run.proof is None and run.verdict is not Comparison.HUNG and not _names_launcher(self.command):
             raise UsageError(
                 f"{shlex.join(self.command)!r} starts no MPI ranks: put a launcher before "
-                f"it, as in mpirun --with-ft ulfm -n 4 {shlex.join(self.command)}"
+                f"it, as in mpirun -n 4 {shlex.join(self.command)}"
             )
         messages = [message for _, message in run.proof.ends.values() if message] if run.proof else []
         if run.proof is None or run.verdict is not Comparison.RIGHT or messages or not run.proof.ends:
@@ -202,6 +201,8 @@ class Driver:
             verdict, why, differences = run.verdict, run.why, Differences()
             if verdict is Comparison.RIGHT:
                 verdict, why = judge_end(reference.proof, run.proof)
+            if verdict is Comparison.LOST and not run.status:
+                verdict, why = Comparison.WRONG, f"the launcher returned 0, although {why}"
             if verdict is Comparison.LOST and run.hides(why):
                 verdict, why = Comparison.WRONG, f"no rank printed that {why}"
             if verdict is Comparison.RIGHT:
@@ -324,7 +325,7 @@ def draws(
     for number in range(runs):
         rng = random.Random(seed + number)
         count = rng.randint(*kills)
-        options = {"at_end": not reference.has_steps, "moves": bool(reference.generations)}
+        options = {"at_end": reference.has_main_rank, "moves": bool(reference.generations)}
         faults = draw(rng, reference.hosts, reference.epochs, count, hosts=hosts, backups=copies, **options)
         yield seed + number, faults
 
@@ -336,13 +337,6 @@ def _names_launcher(command: Sequence[str]) -> bool:
     """Return True if a command starts ranks, or may do so: a shell script can call a launcher."""
     plain = Path(command[0]).name.startswith("python") or command[0].endswith(".py")
     return not plain or any(Path(word).name.partition(".")[0] in _LAUNCHERS for word in command)
-
-
-def check_command(command: Sequence[str]) -> None:
-    """Raise UsageError if the launcher would end the job as soon as a rank dies. A graph needs no option for that."""
-    is_plain = Path(command[0]).name in ("mpirun", "mpiexec", "prterun") and "--with-ft" not in command
-    if is_plain and not any(shows_graph(command[at:]) for at in range(len(command))):
-        raise UsageError(f"{command[0]} ends a job that is no graph as soon as a rank dies: add --with-ft ulfm")
 
 
 def _dump_stacks(job: RunningJob) -> None:

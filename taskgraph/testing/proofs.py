@@ -81,6 +81,8 @@ class Proof:
         Number of epochs of the longest job; in a loop program, of the steps of all loops.
     has_steps
         Whether the program is a loop program.
+    has_main_rank
+        Whether the program goes on after its job, on one rank with the results.
     result_died_with
         The rank that died with the result of a loop program when all tasks had ended.
     """
@@ -94,6 +96,7 @@ class Proof:
     generations: Mapping[Generation, float]
     epochs: Epoch
     has_steps: bool = False
+    has_main_rank: bool = True
     result_died_with: Rank | None = None
 
     @property
@@ -154,6 +157,7 @@ def read(directory: Path) -> Proof:
         generations=generations,
         epochs=epochs,
         has_steps=any(line["has_steps"] for _, line in of["state"]),
+        has_main_rank=first.get("has_main_rank", True),
         result_died_with=None if last in ends else last,
     )
 

@@ -98,6 +98,7 @@ def run(
         )
         try:
             results[rank] = worker.run()
+            worker.hand_results_over(is_main=rank == layout.primary(0))
         except EpochAborted:
             pass
         except BaseException as error:

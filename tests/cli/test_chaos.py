@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.errors import UsageError
 from taskgraph.snapshots.samples import ProvenContent
-from taskgraph.testing.chaos import check_command, draws
+from taskgraph.testing.chaos import draws
 from taskgraph.testing.mpirun import command
 from taskgraph.testing.proofs import Comparison, judge, read
 
@@ -112,16 +111,13 @@ def test_the_first_fault_may_hit_within_a_move_if_the_job_makes_one(reference):
     assert first_phases(moving) - first_phases(still) == {"recovery"}
 
 
-def test_a_loop_program_is_not_killed_when_all_its_tasks_have_ended(reference):
+def test_only_a_program_with_a_main_rank_is_killed_when_all_its_tasks_have_ended(reference):
     def phases(proof):
         return {fault.phase for _, faults in draws(proof, 0, 300, (1, 3), hosts=True) for fault in faults}
 
-    assert phases(reference) - phases(replace(reference, has_steps=True)) == {"commit.ending"}
-
-
-def test_a_launch_line_that_survives_nothing_is_refused():
-    with pytest.raises(UsageError, match="--with-ft ulfm"):
-        check_command(["/usr/bin/mpirun", "-n", "2", "python", "driver.py"])
+    assert phases(replace(reference, has_steps=True)) - phases(replace(reference, has_main_rank=False)) == {
+        "commit.ending"
+    }
 
 
 def chaos(*words, env=()):
@@ -143,7 +139,7 @@ def chaos(*words, env=()):
         (["./driver.py", "x"], "Error: './driver.py' cannot be run: Permission denied"),
         (
             [sys.executable, "driver.py"],
-            "starts no MPI ranks: put a launcher before it, as in mpirun --with-ft ulfm",
+            "starts no MPI ranks: put a launcher before it, as in mpirun -n 4",
         ),
         (["sh", "driver.py"], "the job did not start"),
     ],
@@ -156,6 +152,13 @@ def test_a_command_that_starts_no_job_is_told_in_one_line(tmp_path, monkeypatch,
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()
     assert said in line
+
+
+@pytest.mark.soak
+def test_a_launch_line_that_survives_nothing_is_refused():
+    line = ["mpirun", "-n", "2", "--allow-run-as-root", "--oversubscribe", sys.executable]
+    done = chaos("--", *line, ROOT / "tests" / "programs" / "waited.py", env={"TASKGRAPH_WAITER": "0"})
+    assert done.returncode == 1 and "ends when one of its ranks dies, because TASKGRAPH_WAITER" in done.stderr, done
 
 
 def test_of_a_driver_that_fails_at_once_the_last_lines_are_shown():

@@ -36,3 +36,4 @@ def test_it_ends_if_a_daemon_dies(lab, submit):
     kill(lab, "n2", pids(lab, "n2", r"^\S*prted")[0])
     job.finish()  # Open MPI may return 0, also without waiters
     assert "lost communication with a remote daemon" in job.text() and not job.results(), job.text()
+    assert "it ends the job and may return 0" in job.text()

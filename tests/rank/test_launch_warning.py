@@ -6,8 +6,9 @@ import logging
 
 import pytest
 
+from taskgraph.cli.driver import split
 from taskgraph.program_needs import OF_STEPS
-from taskgraph.system.launcher import survivable_command, survives, warn_of_mortality
+from taskgraph.system.launcher import Obstacle, survivable_command, survives, warn_of_lost_daemons, warn_of_mortality
 
 ULFM = {"OMPI_MCA_mpi_ft_enable": "1", "OMPI_COMM_WORLD_RANK": "0"}
 
@@ -44,3 +45,30 @@ def test_the_warning_comes_where_it_is_true(caplog, ranks, environ, words):
 def test_a_program_with_steps_is_sent_to_taskgraph_run_also_under_ulfm(caplog):
     warn_of_mortality(4, ULFM, ["python", "d.py", "a b"], OF_STEPS)
     assert caplog.text.endswith("start it with: taskgraph run -n 4 d.py 'a b'\n")
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "advice"),
+    [
+        (Obstacle("x", "mend it"), "mend it, or start it with: mpirun --with-ft ulfm -n 4 python d.py"),
+        (Obstacle("x", "mend it", allows_ulfm=False), "mend it"),
+        (Obstacle("x", allows_ulfm=False), "start it with: taskgraph run -n 4 d.py"),
+    ],
+)
+def test_the_advice_has_only_what_helps_against_the_obstacle(caplog, obstacle, advice):
+    warn_of_mortality(4, ULFM, ["python", "d.py"], obstacle=obstacle)
+    assert caplog.text.endswith(f"dies, because x; to survive that, {advice}\n")
+
+
+@pytest.mark.parametrize(
+    ("machines", "environ", "warnings"), [(2, {}, 1), (1, {}, 0), (2, {"TASKGRAPH_SUPERVISED": "an attempt"}, 0)]
+)
+def test_a_job_on_several_hosts_says_that_mpirun_may_return_0_for_a_lost_one(caplog, machines, environ, warnings):
+    warn_of_lost_daemons(4, machines, {"PRTE_LAUNCHED": "1", **environ}, ["python", "d.py"])
+    assert caplog.text.count("may return 0; to survive that, start it with: taskgraph run -n 4 d.py") == warnings
+
+
+@pytest.mark.parametrize("program", [["d.py", "-n", "1"], ["-u", "d.py"], ["-m", "a.b"], ["/env/bin/train", "x.py"]])
+def test_taskgraph_run_finds_the_program_in_the_command_that_is_advised(caplog, program):
+    warn_of_mortality(4, ULFM, ["/env/bin/python3", *program], OF_STEPS)
+    assert split(caplog.text.partition("taskgraph run ")[2].split()) == (["-n", "4"], program)

@@ -1,4 +1,4 @@
-"""Under plain ``mpirun`` a graph survives the death of a rank, and every other end is what it is without a waiter."""
+"""Under plain ``mpirun`` a job survives the death of a rank, and every other end is what it is without a waiter."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,6 @@ from taskgraph.system.network import Device
 from taskgraph.system.processes import read_stat
 from taskgraph.system.waiter import obstacles
 from taskgraph.testing import mpirun as launch
-from taskgraph.testing.chaos import check_command
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "waited.py"
 SUM = "sum 1024\n"
@@ -30,15 +30,57 @@ TCP = ["--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo"]
     [
         ("die()", []),
         ("die()", TCP),
+        ("die()", ["--mca", "mpi_ft_enable", "1"]),
         ("os._exit(3)", []),
         ("import subprocess; subprocess.Popen(['sleep', '100']); die()", []),
     ],
-    ids=["killed", "over TCP", "exits", "with a child"],
+    ids=["killed", "over TCP", "ULFM only in the ranks", "exits", "with a child"],
 )
 def test_a_death_is_survived_and_the_next_job_runs_on_the_ranks_that_are_left(mpirun, death, flags):
     done = mpirun.run(PROGRAM, ranks=3, args=["epoch", death, "jobs", 2], flags=flags)
     assert (done.status, done.stdout) == (0, 2 * SUM), done
     assert "rank 1 on host" in done.stderr and WARNING not in done.stderr and "may end" not in done.stderr, done
+
+
+LOOP = """
+import taskgraph as tg
+from mpi4py import MPI
+
+def count(comm):
+    total = 0
+    for step in comm.steps(20):
+        total += comm.allreduce(step, MPI.SUM)
+    return total
+
+def main():
+    if total := tg.run(count, tasks=3):
+        print(total)
+"""
+
+
+def test_tg_run_survives_a_death_wherever_the_project_calls_it(mpirun, tmp_path):
+    (tmp_path / "project.py").write_text(LOOP)
+    entry_point = f"import sys; sys.path.append({str(tmp_path)!r}); __import__('project').main()"
+    done = mpirun.run(entry_point, ranks=3, env={"TASKGRAPH_FAULTS": "kill rank=0 step=10"})
+    assert (done.status, done.stdout) == (0, "570\n") and "fault injected" in done.stderr, done
+    assert WARNING not in done.stderr
+
+
+@pytest.mark.soak
+def test_a_program_with_steps_ends_on_a_death_also_if_its_source_does_not_show_them(mpirun):
+    program = (
+        "import taskgraph as tg\nfrom mpi4py import MPI\nfor _ in getattr(tg, 'steps')(20): MPI.COMM_WORLD.Barrier()"
+    )
+    done = mpirun.run(program, ranks=2, env={"TASKGRAPH_FAULTS": "kill rank=1 step=10"})
+    assert done.status and "to survive that, start it with: taskgraph run" in done.stderr, done
+
+
+@pytest.mark.soak
+def test_a_task_may_start_a_program_that_uses_mpi(mpirun):
+    solver = [sys.executable, "-c", "from mpi4py import MPI; print('ranks', MPI.COMM_WORLD.size)"]
+    code = f"import subprocess; subprocess.run({solver}, check=True, env=os.environ.copy())"
+    done = mpirun.run(PROGRAM, ranks=2, args=["epoch", code])
+    assert (done.status, sorted(done.stdout.splitlines(True))) == (0, ["ranks 1\n", SUM]), done
 
 
 @pytest.mark.soak
@@ -136,8 +178,11 @@ def test_the_rank_has_the_input_the_output_and_the_random_numbers_of_its_process
 
 
 @pytest.mark.soak
-def test_the_idle_threads_of_numpy_are_no_obstacle(mpirun):
-    args = ["import", "np.ones((300, 300)) @ np.ones((300, 300))", "epoch", "die()"]
+@pytest.mark.parametrize(("library", "use"), [("numpy", "np.ones((300, 300)) @ np.ones((300, 300))"), ("pyarrow", "")])
+def test_the_idle_threads_of_libraries_are_no_obstacle(mpirun, library, use):
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    args = ["import", f"import {library}; {use}", "epoch", "die()"]
     done = mpirun.run(PROGRAM, ranks=2, args=args, env={"OMP_NUM_THREADS": "2"})
     assert (done.status, done.stdout) == (0, SUM), done
 
@@ -183,15 +228,17 @@ ONE_HOST = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
     ("source", "environ", "reason"),
     [
         ("tg.Job", {}, None),
-        ("tg.Job, tg.steps", {}, "does not show that it is a graph"),
-        ("tg.run", {}, "does not show that it is a graph"),
-        ("", {}, "does not show that it is a graph"),
+        ("tg.Job, tg.steps", {}, None),
+        ("tg.run", {}, None),
+        ("", {}, None),
+        ("tg.steps", {}, "shows only tg.steps"),
+        ("tg.Job", {"OMPI_MCA_mpi_ft_enable": "0"}, "mpi_ft_enable is off"),
         ("tg.Job", {"OMPI_NUM_APP_CTX": "2"}, "several programs"),
         ("tg.Job", {"OMPI_MCA_pml": "ucx"}, "ULFM does not work with pml ucx"),
         ("tg.Job", {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "TCP in place of Omni-Path"),
     ],
 )
-def test_ulfm_is_turned_on_only_for_a_graph_that_loses_no_network(tmp_path, monkeypatch, source, environ, reason):
+def test_a_program_gets_waiters_unless_ulfm_would_harm_it(tmp_path, monkeypatch, source, environ, reason):
     monkeypatch.setattr(obstacles, "fast_devices", lambda: [Device("hfi1_0", "Omni-Path")])
     monkeypatch.delitem(
         sys.modules, "mpi4py.MPI", raising=False
@@ -201,5 +248,11 @@ def test_ulfm_is_turned_on_only_for_a_graph_that_loses_no_network(tmp_path, monk
     assert found is None if reason is None else reason in found.reason
 
 
-def test_chaos_takes_the_plain_command_of_a_graph():
-    check_command(["mpirun", "-n", "2", sys.executable, str(PROGRAM)])
+@pytest.mark.parametrize(
+    ("source", "devices", "is_early"),
+    [("", 0, True), ("", 1, False), ("tg.run", 1, True), ("tg.Job", 1, True), ("tg.Job, tg.steps", 1, False)],
+)
+def test_ulfm_waits_for_the_job_if_it_could_cost_steps_their_network(tmp_path, monkeypatch, source, devices, is_early):
+    monkeypatch.setattr(obstacles, "fast_devices", lambda: [Device("hfi1_0", "Omni-Path")] * devices)
+    (driver := tmp_path / "driver.py").write_text(f"import taskgraph as tg\n{source}\n")
+    assert obstacles.may_start_with_ulfm(["python", str(driver)]) == is_early

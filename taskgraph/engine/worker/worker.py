@@ -161,20 +161,6 @@ class Worker:
         Exception
             Only in a job in one process: an error of user code, unchanged.
         """
-        try:
-            status = self._run_generations()
-        except JobEnded as ended:
-            if not ended.ending.message:  # etcd was faster than the message that the job has finished
-                self._hand_results_over()
-            raise
-        self._hand_results_over()
-        return status
-
-    def _hand_results_over(self) -> None:
-        if self._take_results is not None and self._results.is_complete:
-            self._take_results(self._results.known, self._decision.layout.primary(0) == self._rank)
-
-    def _run_generations(self) -> int:
         decision = self._decision
         history = decision.history
         while True:
@@ -198,6 +184,18 @@ class Worker:
                 self._pass_on(ended)
                 raise
             trace.reached("recovery.decided")
+
+    @property
+    def has_results(self) -> bool:
+        """Whether this rank could be the main one of a job that has finished."""
+        if self._take_results is None:
+            return self._decision.layout.primary(0) == self._rank
+        return self._results.is_complete
+
+    def hand_results_over(self, *, is_main: bool) -> None:
+        """Give the results of a graph that has finished to its driver."""
+        if self._take_results is not None and self._results.is_complete:
+            self._take_results(self._results.known, is_main)
 
     def _fail(self, error: BaseException) -> None:
         try:

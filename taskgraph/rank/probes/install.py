@@ -28,7 +28,8 @@ def probe(config: Config, site: Site, directory: HostDir) -> None:
     proof = None
     if config.proof is not None:
         proof = ProofWriter(config.proof, site.rank, site.job)
-        proof.write("start", hosts=site.hosts, tasks=config.num_tasks, backups=config.backups)
+        has_main = config.needs.recovers_in_place
+        proof.write("start", hosts=site.hosts, tasks=config.num_tasks, backups=config.backups, has_main_rank=has_main)
     faults = expand(parse(config.faults), site.hosts, config.epochs)
     if site.rank == ROOT:
         _warn_of_impossible(faults, site)

@@ -1,4 +1,4 @@
-"""The waiter, by which a graph survives the death of a rank under plain ``mpirun``.
+"""The waiter, by which graphs and `taskgraph.run` survive the death of a rank under plain ``mpirun``.
 
 Open MPI's launcher ends a job if a process that it has started is killed. So that process forks when it imports
 taskgraph: the child is the rank, and the parent becomes its *waiter*. The waiter ends as the rank does, unless the rank

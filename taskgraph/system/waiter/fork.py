@@ -9,16 +9,17 @@ import random
 import signal
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from taskgraph.config import variable_of
 from taskgraph.errors import UsageError
 from taskgraph.system.launcher import ULFM, Obstacle, launchers, survives
 from taskgraph.system.memory_file import memory_file
 from taskgraph.system.processes import Process, signal_at_death_of_parent
-from taskgraph.system.waiter.obstacles import THREAD, has_other_threads, obstacle_to_fork, obstacle_to_ulfm, pmix_of
+from taskgraph.system.waiter import obstacles
 from taskgraph.system.waiter.stage import Stage
 
 PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "__main__.py")
@@ -29,6 +30,7 @@ class _Outcome:
     """What has come of `fork_waiter`."""
 
     is_wanted: bool = False
+    has_option: bool = False
     obstacle: Obstacle | None = None
     stage: mmap.mmap | None = None
     after_job: Stage = Stage.OUTSIDE
@@ -38,28 +40,71 @@ class _Outcome:
 _outcome = _Outcome()
 
 
+class WaiterReport(NamedTuple):
+    """What a rank tells the others at the start of a job.
+
+    Attributes
+    ----------
+    has_option
+        Whether it has seen ``--with-ft`` among the arguments of its launcher. A daemon on another host has none.
+    """
+
+    has_ulfm: bool
+    has_option: bool
+    obstacle: Obstacle | None
+
+
 def fork_waiter() -> None:
-    """Give this rank of Open MPI 5 a waiter if it needs one and can have one. Then only the child returns."""
+    """Give this rank of Open MPI 5 a waiter if it may need one and can have one. Then only the child returns."""
     environ = os.environ
-    if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1":
+    if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1" or variable_of("supervised") in environ:
         return
-    if ULFM in environ or variable_of("supervised") in environ:  # somebody has chosen how the job survives
+    above = launchers(Process.current())
+    _outcome.has_option = survives(environ) and any(map(obstacles.outlives_ranks, above))
+    if _outcome.has_option:
         return
     _outcome.is_wanted = True
     try:
-        _outcome.obstacle = obstacle_to_ulfm(environ, _program()) or _fork_with_ulfm()
+        _outcome.obstacle = obstacles.obstacle_to_ulfm(environ, _program()) or _fork_with_ulfm(above)
     except (OSError, UsageError) as error:
         _outcome.obstacle = Obstacle(f"the process that monitors a rank cannot start ({error})")
 
 
-def is_plain_launch() -> bool:
-    """Return whether the launcher is Open MPI 5 without ULFM, under which the job depends on waiters."""
-    return _outcome.is_wanted
+def need_ulfm() -> None:
+    """Turn ULFM on for a job that recovers in place, if `fork_waiter` has left that open."""
+    if _outcome.is_wanted and _outcome.obstacle is None and not survives(os.environ):
+        if obstacles.is_mpi_started():
+            _outcome.obstacle = Obstacle("MPI was started before the job, on a machine with a fast network")
+        else:
+            os.environ[ULFM] = "1"
 
 
-def obstacle() -> Obstacle | None:
-    """Return why this rank of a plain launch has no waiter, or None."""
+def report() -> WaiterReport:
+    """Return what the other ranks have to know of this one."""
+    return WaiterReport(survives(os.environ), _outcome.has_option, _outcome.obstacle)
+
+
+def agree(reports: Sequence[WaiterReport]) -> Obstacle | None:
+    """Take in the reports of all ranks. Return why the first one that needs a waiter has none, or None."""
+    if any(one.has_option for one in reports):
+        _outcome.has_option, _outcome.obstacle = True, None
+        return None
+    _outcome.obstacle = next((one.obstacle for one in reports if one.obstacle is not None), None)
+    if survives(os.environ) and not all(one.has_ulfm for one in reports):
+        # MPI_Finalize would wait forever for the ranks without ULFM, and Open MPI has no public way to turn it off.
+        ctypes.c_bool.in_dll(ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__), "ompi_ftmpi_enabled").value = False
+        del os.environ[ULFM]
     return _outcome.obstacle
+
+
+def is_plain_launch() -> bool:
+    """Return whether the launcher is Open MPI 5 without ``--with-ft``, under which the job depends on waiters."""
+    return _outcome.is_wanted and not _outcome.has_option
+
+
+def is_in_charge() -> bool:
+    """Return whether the waiters decide which deaths end the launch."""
+    return is_plain_launch() and _outcome.obstacle is None
 
 
 def outlives_ranks() -> bool:
@@ -70,13 +115,6 @@ def outlives_ranks() -> bool:
 def parent_of_ranks() -> int:
     """Return the pid of the process that has started this rank and the others of its host, past the waiter."""
     return _outcome.launcher or os.getppid()
-
-
-def give_up(obstacle: Obstacle) -> None:
-    """Turn ULFM off in a running MPI, because another rank lacks it. ``MPI_Finalize`` would wait for that forever."""
-    ctypes.c_bool.in_dll(ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__), "ompi_ftmpi_enabled").value = False
-    del os.environ[ULFM]
-    _outcome.obstacle = obstacle
 
 
 def enter_job() -> None:
@@ -96,6 +134,12 @@ def leave_finalize_to_waiter() -> None:
     leave_job()
 
 
+def excuse(status: int) -> None:
+    """Tell the waiter to hide an exit with this status from the launcher, in place of the last such status."""
+    if _outcome.stage is not None:
+        _outcome.stage[1] = status
+
+
 def _tell(stage: Stage) -> None:
     if _outcome.stage is not None:
         _outcome.stage[0] = stage
@@ -106,15 +150,15 @@ def _program() -> list[str]:
     return sys.orig_argv if driver is None else ["python", driver]
 
 
-def _fork_with_ulfm() -> Obstacle | None:
-    """Turn ULFM on, and fork. Return the obstacle, or None in the child."""
-    above = launchers(Process.current())
-    if not above or (library := pmix_of(above[0])) is None:
+def _fork_with_ulfm(above: Sequence[Process]) -> Obstacle | None:
+    """Turn ULFM on unless that has to wait for a job, and fork. Return the obstacle, or None in the child."""
+    if not above or (library := obstacles.pmix_of(above[0])) is None:
         return Obstacle("its launcher is not that of an Open MPI with ULFM", allows_ulfm=False)
-    os.environ[ULFM] = "1"  # whatever follows: that may differ between ranks, and their MPI must not
+    if obstacles.may_start_with_ulfm(_program()):
+        os.environ[ULFM] = "1"  # whatever follows: that may differ between ranks, and their MPI must not
     if above[0].pid != os.getppid():
-        return Obstacle("another program stands between mpirun and Python")
-    return obstacle_to_fork() or _fork(above[0].pid, library)
+        return obstacles.WRAPPER
+    return obstacles.obstacle_to_fork() or _fork(above[0].pid, library)
 
 
 def _fork(launcher: int, library: str) -> Obstacle | None:
@@ -127,7 +171,7 @@ def _fork(launcher: int, library: str) -> Obstacle | None:
         open(undecided, "wb", buffering=0) as pending,
         _signals_held(),
     ):
-        stage.write(bytes([Stage.OUTSIDE]))
+        stage.write(bytes([Stage.OUTSIDE, 0]))
         with warnings.catch_warnings(action="ignore"):  # of threads, which are looked for below
             rank = os.fork()
         if rank:
@@ -138,19 +182,19 @@ def _fork(launcher: int, library: str) -> Obstacle | None:
         if os.getppid() != waiter:
             os._exit(1)
         random.setstate(generator)  # Python seeds it anew in a child
-        _outcome.stage, _outcome.launcher = mmap.mmap(stage.fileno(), 1), launcher
+        _outcome.stage, _outcome.launcher = mmap.mmap(stage.fileno(), 2), launcher
     return None
 
 
 def _become_waiter(rank: int, launcher: int, stage_file: int, library: str) -> Obstacle:
     """Replace this process with a small one. If it returns or raises, the child has not run, and is gone."""
     try:
-        if not has_other_threads():
+        if not obstacles.has_other_threads():
             os.set_inheritable(stage_file, True)
             signal_at_death_of_parent(signal.SIGCHLD)
             arguments = [PROGRAM, str(rank), str(launcher), str(stage_file), library]
             os.execv(sys.executable, [sys.executable, "-I", "-S", *arguments])
-        return THREAD
+        return obstacles.THREAD
     finally:
         signal_at_death_of_parent(0)
         os.kill(rank, signal.SIGKILL)

@@ -11,13 +11,23 @@ from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.config import from_environment, variable_of
-from taskgraph.system.driver_source import shows_graph
-from taskgraph.system.launcher import Obstacle
+from taskgraph.system.driver_source import shows_steps, shows_tasks
+from taskgraph.system.launcher import ULFM, Obstacle, survives
 from taskgraph.system.mpi_files import mapped_files
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.system.processes import Condition, Process, read_stat
+from taskgraph.system.waiter.pmix import library_among
 
-THREAD = Obstacle("a thread was started before 'import taskgraph'")
+
+def _too_late(what: str) -> Obstacle:
+    return Obstacle(f"{what} before 'import taskgraph'", "import taskgraph first")
+
+
+THREAD = _too_late("a thread was started")
+# --with-ft is no way out: a shell exits with 137 when its child is killed, and mpirun then returns that.
+WRAPPER = Obstacle("another program stands between mpirun and Python", "let that program exec Python", False)
+_DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
+"""jemalloc, which pyarrow and so pandas load, frees memory in this thread. It does without it after a fork."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 _ULFM_SETTINGS = "share/openmpi/amca-param-sets/ft-mpi"  # a build without ULFM lacks this file
 
@@ -26,12 +36,14 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
     """Return why the ranks of a command shall not turn ULFM on, or None. All ranks have to agree on that."""
     if from_environment("waiter", environ) == 0:
         return Obstacle(f"{variable_of('waiter')} is off")
+    if ULFM in environ and not survives(environ):
+        return Obstacle("mpi_ft_enable is off", "leave that setting out", False)
     if environ.get("OMPI_NUM_APP_CTX", "1") != "1":
-        return Obstacle("mpirun has started several programs")
-    if not shows_graph(program):
-        return Obstacle("the source of its driver does not show that it is a graph")
-    if (mpi := sys.modules.get("mpi4py.MPI")) is not None and mpi.Is_initialized():
-        return Obstacle("MPI was started before 'import taskgraph'")
+        return Obstacle("mpirun has started several programs", "give mpirun the option --with-ft ulfm", False)
+    if shows_steps(program):
+        return Obstacle("the source of its driver shows only tg.steps")
+    if is_mpi_started():
+        return _too_late("MPI was started")
     if (setting := forced_transport((), environ)) is not None:
         return Obstacle(f"ULFM does not work with {setting}", allows_ulfm=False)
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
@@ -40,13 +52,32 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
     return None
 
 
+def may_start_with_ulfm(program: Sequence[str]) -> bool:
+    """Return whether ULFM may be on before a job has asked for it, in case the program starts MPI itself.
+
+    A program with `taskgraph.steps` gains nothing from it, and has to keep its transport. Without a fast network that
+    is the same either way.
+    """
+    return not fast_devices() or shows_tasks(program)
+
+
+def is_mpi_started() -> bool:
+    """Return whether this process has initialized MPI."""
+    return (mpi := sys.modules.get("mpi4py.MPI")) is not None and mpi.Is_initialized()
+
+
+def outlives_ranks(launcher: Process) -> bool:
+    """Return whether a launcher was given ``--with-ft``. Its ranks cannot tell that from ``--mca mpi_ft_enable 1``."""
+    return any(word.partition("=")[0] == "--with-ft" for word in _read(f"/proc/{launcher.pid}/cmdline").split("\0"))
+
+
 def pmix_of(launcher: Process) -> str | None:
     """Return the path of a launcher's PMIx library. None if it has none, or if its Open MPI shows no ULFM."""
     with suppress(OSError):
         program = Path(f"/proc/{launcher.pid}/exe").readlink()
         places = [*program.parents, *Path(os.environ.get("OMPI_LIBDIR_LOC", "/")).parents]
         if any((place / _ULFM_SETTINGS).exists() for place in places):
-            return next((path for path in mapped_files(launcher) if Path(path).name.startswith("libpmix")), None)
+            return library_among(mapped_files(launcher))
     return None
 
 
@@ -55,21 +86,22 @@ def obstacle_to_fork() -> Obstacle | None:
     if threading.active_count() > 1:
         return THREAD
     if any(signal.getitimer(timer)[0] for timer in _TIMERS) or _read("/proc/self/timers"):
-        return Obstacle("a timer was set before 'import taskgraph'")
+        return _too_late("a timer was set")
     if _has_children():
-        return Obstacle("a process was started before 'import taskgraph'")
+        return _too_late("a process was started")
     if any(" POSIX " in _read(f"/proc/self/fdinfo/{descriptor}") for descriptor in os.listdir("/proc/self/fd")):
-        return Obstacle("a file was locked before 'import taskgraph'")
+        return _too_late("a file was locked")
     return None
 
 
 def has_other_threads() -> bool:
-    """Return whether this process has several threads.
+    """Return whether this process has a thread that a child would miss.
 
     Ask just after a fork. A library that is prepared for one, such as NumPy's OpenBLAS, has ended its threads then.
     """
     threads = [read_stat(int(thread)) for thread in os.listdir("/proc/self/task")]
-    return sum(thread is not None and thread.condition is not Condition.GONE for thread in threads) > 1
+    living = [thread for thread in threads if thread is not None and thread.condition is not Condition.GONE]
+    return sum(thread.name not in _DISPENSABLE_THREADS for thread in living) > 1
 
 
 def _has_children() -> bool:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Iterable
+from pathlib import Path
+
+from taskgraph.system.mpi_files import mapped_files
 
 # These are fixed by the PMIx standard.
 _BOOL, _PROC = 1, 22
-_PROC_ABORTED = -7
+_PROC_TERM_WO_SYNC = -200
 _RANGE_SESSION = 4
 _OPERATION_SUCCEEDED = -157
 _PROC_BYTES = 260
@@ -35,7 +39,8 @@ class PmixClient:
     def announce_death(self) -> None:
         """Tell the MPI of all other ranks that this one has died, as a launcher with ULFM does."""
         info = self._info("pmix.evproc", self._rank, _PROC)
-        self._call("PMIx_Notify_event", _PROC_ABORTED, self._rank, _RANGE_SESSION, info, ctypes.c_size_t(1), None, None)
+        event = _PROC_TERM_WO_SYNC, self._rank, _RANGE_SESSION
+        self._call("PMIx_Notify_event", *event, info, ctypes.c_size_t(1), None, None)
 
     def publish(self, key: str) -> None:
         """Leave a key with the launcher until the job ends."""
@@ -58,3 +63,14 @@ class PmixClient:
     def _call(self, function: str, *arguments: object) -> None:
         if (status := getattr(self._library, function)(*arguments)) not in (0, _OPERATION_SUCCEEDED):
             raise OSError(f"{function} has returned {status}")
+
+
+def library_among(files: Iterable[str]) -> str | None:
+    """Return the path of ``libpmix`` among the files that a process has mapped, or None."""
+    return next((path for path in files if Path(path).name.startswith("libpmix")), None)
+
+
+def announce_own_death() -> None:
+    """Let the MPI of all other ranks take this one for dead. Raises OSError like `PmixClient`."""
+    if (library := library_among(mapped_files())) is not None:
+        PmixClient(library).announce_death()

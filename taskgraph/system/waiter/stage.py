@@ -1,4 +1,4 @@
-"""What a rank tells its waiter, in one byte of shared memory."""
+"""What a rank tells its waiter, in two bytes of shared memory: its `Stage`, and an exit status that counts as 0."""
 
 from enum import IntEnum
 

@@ -30,14 +30,17 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     pid, launcher
         The child and the parent of this process.
     stage_file
-        The descriptor of a file with the `Stage` of the rank.
+        The descriptor of a file with the `Stage` of the rank, and the exit status that counts as 0.
     library
         The path of the launcher's ``libpmix``.
     """
     _close_files(but=stage_file)
     note_launchers([launcher])
     status, is_job_ended = _wait(pid, launcher)
-    stage = Stage(os.pread(stage_file, 1, 0)[0])
+    told, excused = os.pread(stage_file, 2, 0)
+    stage = Stage(told)
+    if status and status == excused:  # the main rank reports it; this one may have left MPI_Finalize out
+        status, stage = 0, Stage.WITHOUT_MPI
     if status or stage is Stage.IN_JOB:
         _kill_orphans()
     if is_job_ended or stage is Stage.OUTSIDE or (stage is Stage.WITHOUT_MPI and status):
