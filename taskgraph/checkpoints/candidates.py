@@ -134,7 +134,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     elif is_afresh and ARGUMENTS in config.inputs and (manifests or incomplete):
         why = "has finished. To continue that run, give resume='require'" if manifests else "has no complete checkpoint"
         log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
-    differs = _difference(complete[0], config) if complete else None
+    differs = difference(complete[0], config) if complete else None
     if differs is None:
         if complete and again is None:
             _compare_command_lines(complete[0], config)
@@ -192,7 +192,7 @@ def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
     return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and config.uses_steps)
 
 
-def _difference(manifest: Manifest, config: Config) -> str | None:
+def difference(manifest: Manifest, config: Config) -> str | None:
     """Return why a job with this configuration cannot resume from a checkpoint, or None if it can."""
     if not _has_usable_tasks(manifest, config):
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}"

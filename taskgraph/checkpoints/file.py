@@ -110,6 +110,8 @@ class Head:
         The name of the checkpoint whose file for this task contains some of the blocks, and which. Empty: none.
     shares
         The pieces that the files of other tasks contain.
+    began
+        The checksum of each attribute of a graph's task after its ``init``. Empty: it was not recorded.
     format
         The format of the file. Format 1 counts as 2, which has only added to it.
     """
@@ -127,6 +129,7 @@ class Head:
     base: str = ""
     runs: tuple[BlockRun, ...] = ()
     shares: tuple[Share, ...] = ()
+    began: tuple[tuple[str, int], ...] = ()
     format: int = 3
 
     def own_ranges(self) -> Iterator[tuple[int, int, int]]:
@@ -406,6 +409,7 @@ def _decode(fields: dict[str, Any]) -> Head:
         base=str(fields["base"]),
         runs=runs,
         shares=read_shares(fields["shares"], lengths, runs),
+        began=tuple((str(name), int(digest)) for name, digest in fields.get("began", ())),
         **numbers,
     )
 

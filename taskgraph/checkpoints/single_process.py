@@ -317,6 +317,7 @@ class SingleProcessCheckpoints(NoSnapshots):
             delivered=name.boundary if final else committed_called,
             parts=kept,
             lengths=tuple(map(len, contents)),
+            began=tuple(replicas[task].began.items()),
         )
         return head, contents
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from taskgraph.checkpoints.file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.protocol.checkpoints import Manifest, Name, template_of
+from taskgraph.protocol.checkpoints import Manifest, Name, few, template_of
 from taskgraph.snapshots.notes import committed_called_of
 from taskgraph.snapshots.replicas import Replica
 from taskgraph.snapshots.slots import Refusal, SlotDir
+from taskgraph.system.once import is_first_on_host
+
+log = logging.getLogger(__name__)
 
 
 class TaskFiles:
@@ -29,11 +33,13 @@ class TaskFiles:
         self._slots = slots
         self._num_tasks = num_tasks
         self._parts: dict[TaskId, tuple[Part, ...]] = {}
+        self._began: dict[TaskId, Mapping[str, int]] = {}
         self._reader = CheckpointReader(store, num_tasks)
 
     def declare(self, replica: Replica) -> None:
         """Remember the names and types of a task's protected state: its snapshots do not contain them."""
         self._parts[replica.id] = describe(replica.state)
+        self._began[replica.id] = replica.began
 
     def prepare(self, name: Name) -> None:
         """Get ready to write files of a checkpoint."""
@@ -103,6 +109,7 @@ class TaskFiles:
             made=slots.table.calls_done(held.slot),
             parts=kept,
             lengths=tuple(map(len, contents)),
+            began=tuple(self._began.get(task, {}).items()),
         )
         # A complete slot is never written to. So if it is still complete after the read, the verified data was read.
         return TaskFile(head, contents, lambda: may_go_on() and slots.table.is_whole(held.slot, held.cycle))
@@ -119,6 +126,7 @@ class CheckpointReader:
         self._store = store
         self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
+        self._has_warned = False
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
         """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called.
@@ -131,12 +139,29 @@ class CheckpointReader:
             The task protects other state than the checkpoint contains.
         """
         head, strings = self._store.patiently(lambda: self._read(name, replica))
+        if head.began and not self._has_warned:
+            self._compare_beginnings(name, replica, dict(head.began))
         if WAITING not in head.parts:
             strings.insert(len(replica.saved), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
             strings[len(replica.saved)] = bytearray()
         replica.load(strings, head.made, from_file=True)
         return head.delivered
+
+    def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
+        """Warn, once for a host, if the task began otherwise in the job that wrote the checkpoint."""
+        differing = [f"self.{key}" for key in {**saved, **replica.began} if saved.get(key) != replica.began.get(key)]
+        self._has_warned = bool(differing)
+        if differing and is_first_on_host(f"{self._store.job} {name}"):
+            log.warning(
+                "job %r goes on from checkpoint %s, although task %d began with other values there: %s. That is to be "
+                "expected after an edit, or without a seed. If this is another case, give it another name=, or start "
+                "from scratch with resume='never'",
+                self._store.job,
+                name,
+                replica.id,
+                few(differing),
+            )
 
     def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
         """Fill the arrays of a task. Return the head of its file, and the other parts."""

@@ -10,9 +10,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
+from taskgraph.graph.beginning import beginning_of, beginning_of_copy
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
@@ -177,8 +179,7 @@ class Job(BaseJob):
     def program(self) -> JobDefinition:
         """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
         program = super().program()
-        module = sys.modules.get(getattr(program.build, "__module__", None) or "__main__")
-        audit = partial(GraphAudit, {} if module is None else vars(module))
+        audit = partial(GraphAudit, self._variables())
         program = replace(program, protect_objects=ProtectedObjects, audit=audit, codec=GraphCodec)
         program = replace(program, take_results=self._take_results, place=self._placing)
         self._encoded, self._results, self._is_main = None, None, False
@@ -186,3 +187,12 @@ class Job(BaseJob):
             seed = self.config.seed
             program = replace(program, build=partial(build_seeded, seed, program.build), wrap=partial(SeededTask, seed))
         return program
+
+    def _with_number(self, program: JobDefinition, number: JobNumber) -> JobDefinition:
+        choose = partial(number.choose, partial(beginning_of_copy, program, self._variables()))
+        return replace(program, beginning_of=beginning_of, choose_checkpoints=choose)
+
+    def _variables(self) -> Mapping[str, object]:
+        """Return the global variables of the module of the task builder."""
+        module = sys.modules.get(getattr(self._build, "__module__", None) or "__main__")
+        return {} if module is None else vars(module)

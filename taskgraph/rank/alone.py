@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from typing import Any
 
 from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.checkpoints.check import CheckRecorder
@@ -71,6 +72,8 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
     TaskgraphError
         User code called ``sys.exit()`` or ``sys.exit(0)`` in the middle of the job, which would look like success.
     """
+    if definition.choose_checkpoints is not None:
+        definition = replace(definition, config=definition.choose_checkpoints(slice(None), _conclude_alone))
     # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
     definition = replace(definition, config=replace(definition.config, protect_every=1))
     config = definition.config
@@ -83,13 +86,15 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
         return _run(definition, observer, layout, heartbeat)
 
 
+def _conclude_alone(own: Any, function: Callable[[list[Any]], Any]) -> Any:
+    return function([own])
+
+
 def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbeat: HeartbeatWriter | None) -> int:
     config = definition.config
     resume_point = find_resume_point_alone(config, layout, heartbeat)
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
-        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(
-            lambda own, function: function([own])
-        )
+        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(_conclude_alone)
         observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None and definition.hooks.with_checkpoints is not None:

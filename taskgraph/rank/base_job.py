@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from taskgraph.checkpoints.inputs import describe
 from taskgraph.checkpoints.relative_place import with_place_of_command
-from taskgraph.checkpoints.same_name import has_finished, numbered
+from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Config, Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.garbage import while_importing
@@ -146,7 +146,9 @@ class BaseJob:
             raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")
         if program.config.balance and program.returns_result:
             raise UsageError("balance=1 is for graphs: the tasks of a loop move only after a failure, so leave it out")
-        program = replace(program, config=numbered(program.config))
+        number = None if program.config.checkpoint is None else JobNumber(program.config)
+        if number is not None:
+            program = self._with_number(replace(program, config=number.config), number)
         launched = detect(os.environ)
         reporter = self._reporter(launched)
         with finalize_postponed():
@@ -160,9 +162,13 @@ class BaseJob:
                     from taskgraph.rank.rank import run_rank
 
                 status = run_rank(program, reporter)
-        if not status:
-            has_finished(self.config)
+        if not status and number is not None:
+            number.finish()
         return status
+
+    def _with_number(self, program: JobDefinition, number: JobNumber) -> JobDefinition:
+        """Return the job that is about to start, given the number of its checkpoints by its position."""
+        return program
 
     def _reporter(self, launched: Launched | None) -> Reporter:
         return Reporter(self.config, launched)

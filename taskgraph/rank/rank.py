@@ -122,6 +122,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 _warn_of_slow_network(site)
             if (compare := definition.hooks.compare) is not None:
                 together(communicator, partial(compare, communicator))
+            if (choose := definition.choose_checkpoints) is not None:
+                share = slice(site.rank, None, communicator.size)
+                definition = replace(definition, config=choose(share, partial(conclude, communicator)))
             directory, inherited = prepare_host(communicator, definition.config, site)
             until_keeper.close()  # from now on the keeper cleans up
             try:

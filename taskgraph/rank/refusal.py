@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import socket
 import sys
-import zlib
-from contextlib import suppress
-from functools import cache
 from types import TracebackType
 
 from taskgraph.errors import UsageError
 from taskgraph.notices import notice, write_lines
 from taskgraph.rank.error_ending import users_traceback
-from taskgraph.system.waiter.fork import parent_of_ranks
+from taskgraph.system.once import is_first_on_host
 
 
 def print_refusals_once() -> None:
@@ -24,7 +19,7 @@ def print_refusals_once() -> None:
 
 def is_first_to_print(error: BaseException) -> bool:
     """Return False for a refusal that another rank of this host prints."""
-    return not isinstance(error, UsageError) or _claim(str(error)) is not None
+    return not isinstance(error, UsageError) or is_first_on_host(str(error))
 
 
 def _print(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
@@ -34,14 +29,3 @@ def _print(kind: type[BaseException], error: BaseException, frames: TracebackTyp
     text = users_traceback(error) or notice(f"{error}\n")  # first: the launcher may kill all once the others exit
     if is_first_to_print(error):
         write_lines(sys.stderr, [text.removesuffix("\n")])
-
-
-@cache
-def _claim(text: str) -> socket.socket | None:
-    """Return a socket whose name tells the other children of the launcher, or None if one of them has it."""
-    claim = socket.socket(socket.AF_UNIX)
-    with suppress(OSError):
-        claim.bind(f"\0taskgraph-{os.getuid()}-{parent_of_ranks()}-says-{zlib.crc32(text.encode(errors='replace'))}")
-        return claim
-    claim.close()
-    return None

@@ -24,7 +24,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.protocol.placement import Placed
-from taskgraph.snapshots.hooks import ProgramHooks
+from taskgraph.snapshots.hooks import Conclude, ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.unprotected import Unprotected
 from taskgraph.tasks.codec import Codec
@@ -88,6 +88,9 @@ class JobDefinition:
         Makes the codec of a rank.
     take_results
         Gets the results of all tasks when the job has finished, and whether this is the main rank. Only a graph has it.
+    beginning_of, choose_checkpoints
+        Only a graph with checkpoints has them. The first returns `Replica.began`. The second gets the tasks that this
+        rank shall compare with checkpoints of the job's name, and returns the options with the name of the right ones.
     """
 
     config: Config
@@ -103,6 +106,8 @@ class JobDefinition:
     place: Callable[[int], Placed] | None = None
     codec: Callable[[], Codec] = Codec
     take_results: Callable[[Mapping[TaskId, Encoded], bool], None] | None = None
+    beginning_of: Callable[[Task], Mapping[str, int]] | None = None
+    choose_checkpoints: Callable[[slice, Conclude], Config] | None = None
 
     @property
     def is_graph(self) -> bool:
@@ -134,6 +139,8 @@ class Replica:
         The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
     since
         The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
+    began
+        A checksum of each attribute after `init`, for checkpoints.
     """
 
     id: TaskId
@@ -149,6 +156,7 @@ class Replica:
     context: Context | None = field(default=None)
     calls: CommitCalls = field(init=False)
     since: Epoch = field(default=0)
+    began: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def has_only_arrays(self) -> bool:
@@ -466,6 +474,8 @@ class Replicas:
             saved = self._definition.protect_objects(task, framework, objects)
             state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
         replica = Replica(task_id, task, framework, state)
+        if self._definition.beginning_of is not None:
+            replica.began = self._definition.beginning_of(task)
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
         replica.unprotected = Unprotected(task_id, task, saves=not replica.has_only_arrays, protected=replica.arrays)
         return replica

@@ -1,0 +1,136 @@
+"""A graph finds its own checkpoints among those of its name by how its tasks begin."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import taskgraph as tg
+from taskgraph.checkpoints import same_name
+from taskgraph.protocol.job_numbers import choose_number
+
+NUMBERS = st.sets(st.integers(1, 6))
+DIFFERS = "began with other values there"
+
+
+@given(st.integers(1, 6), NUMBERS, NUMBERS, NUMBERS)
+def test_without_a_match_a_job_touches_no_checkpoints_but_those_at_its_position(position, equal, existing, used):
+    number = choose_number(position, equal, existing, used)
+    if equal:
+        assert number in equal and (number == position or position not in equal)
+    else:
+        assert number not in used and (number == position or (position in used and number not in existing))
+
+
+class Fit(tg.Task):
+    def __init__(self, rate, stop_at, begun):
+        self.rate, self.activation = rate, lambda x: x
+        self.begun, self.stops = tg.scratch(begun), tg.scratch([stop_at])
+
+    def init(self, framework):
+        self.w = framework.protect("w", 0)
+
+    def set_epoch(self, ctx, epoch):
+        self.begun.append(epoch)
+        if epoch in self.stops:
+            os.kill(os.getpid(), signal.SIGUSR1)
+        ctx.compose(lambda ins, outs: np.add(self.w, self.rate, out=self.w))
+
+    def exit(self):
+        return int(self.w)
+
+
+@pytest.fixture
+def program(tmp_path):
+    """Return a function that runs trials as a new run of a program would. It returns the first epochs and results."""
+
+    def run(*rates, stop=None, epochs=(10,) * 9, **options):
+        same_name._finished.clear()
+        found = []
+        for rate, count in zip(rates, epochs, strict=False):
+            begun = []
+            job = tg.Job("fit", num_tasks=2, epochs=count, checkpoint=tmp_path, **options)
+            # Only the last task has the rate of the trial.
+            job.set_task_builder(lambda task, r=rate, b=begun: Fit(r * task, 4 if task and r == stop else None, b))
+            if job.start():
+                break
+            found.append((begun[0], job.results[1]))
+        return found
+
+    return run
+
+
+def test_a_sweep_that_skips_its_finished_trials_gives_each_its_own_state(program, caplog, tmp_path):
+    assert program(1, 2, stop=2) == [(0, 10)]
+    assert program(2, 3) == [(5, 20), (0, 30)]
+    assert DIFFERS not in caplog.text
+    assert sorted(path.name for path in tmp_path.iterdir() if path.name[0] != ".") == ["fit", "fit.job2", "fit.job3"]
+
+
+def test_a_trial_that_has_finished_does_not_take_the_unfinished_checkpoint_at_its_position(program):
+    program(1, 2, stop=2)
+    assert program(3, 2) == [(0, 30), (5, 20)]
+    program(3, 2, stop=2)
+    assert program(2, 3) == [(5, 20), (0, 30)]
+
+
+def test_among_equal_beginnings_the_position_decides(program):
+    program(2, 2)
+    program(2, 2, stop=2)
+    assert program(2, 2) == [(5, 20), (0, 20)]
+
+
+def test_after_an_edit_the_job_takes_the_checkpoint_at_its_position_and_names_what_differs(program, caplog):
+    program(1, stop=1)
+    assert program(3) == [(5, 5 + 15)]
+    assert caplog.text.count(f"task 1 {DIFFERS}: self.rate. ") == 1
+
+
+def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(program, caplog):
+    assert program(1, 2, 2, 3, epochs=(10, 10, 20, 30)) == [(0, 10), (0, 20), (10, 40), (0, 90)]
+    assert caplog.text.count("starts from the beginning as 'fit.job3'") == 1
+
+
+def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr("taskgraph.graph.job.beginning_of", lambda task: {})
+        program(1, 2, stop=2)
+    assert program(1, 2) == [(0, 10), (5, 20)]
+    assert DIFFERS not in caplog.text
+
+
+SWEEP = """
+import os, signal, sys, time, taskgraph as tg
+
+class Fit(tg.Task):
+    def init(self, framework):
+        self.rate, self.w = rate * framework.task_id, framework.protect("w", 0)
+
+    def set_epoch(self, ctx, epoch):
+        if (self.rate, epoch, sys.argv[2]) == (2, 4, "1"):
+            os.kill(os.getpid(), signal.SIGUSR1)
+        ctx.compose(lambda ins, outs: (time.sleep(0.02), self.w.__iadd__(self.rate)))
+
+    def exit(self):
+        return int(self.w)
+
+for rate in map(int, sys.argv[2:]):
+    job = tg.Job("fit", num_tasks=2, epochs=100, checkpoint=sys.argv[1], resume="changed")
+    job.set_task_builder(lambda task_id: Fit())
+    if status := job.start():
+        sys.exit(status)
+    if job.is_main:
+        print(job.results[1])
+"""
+
+
+def test_the_ranks_of_a_job_agree_on_its_checkpoints(mpirun, tmp_path):
+    assert mpirun.run(SWEEP, ranks=2, args=[tmp_path, 1, 2]).status == 75
+    done = mpirun.run(SWEEP, ranks=2, args=[tmp_path, 2, 3])
+    assert (done.status, done.stdout) == (0, "200\n300\n") and DIFFERS not in done.stderr, done
+    assert done.stderr.count("the job goes on at epoch") == 1, done
