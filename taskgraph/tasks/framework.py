@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
@@ -174,10 +175,10 @@ class Framework:
         name
             Name of the state, unique within the task.
         array
-            An array, or anything else that NumPy turns into an array of numbers or text: it is copied, in the same
-            memory layout, and the state is the array that `protect` returns. Or any other object that `taskgraph.steps`
-            can save, such as a model, a dict, or a tuple of such objects: the state is that object, with
-            all that it refers to. Keep what `protect` returns, and change it in place.
+            An array, strings, or anything else that NumPy turns into an array of numbers, except a mapping or a model:
+            it is copied, in the same memory layout, and the state is the array that `protect` returns. Or any other
+            object that `taskgraph.steps` can save, such as a model, a dict, or a tuple of such objects: the state is
+            that object, with all that it refers to. Keep what `protect` returns, and change it in place.
         copy
             False: protect the object itself even if NumPy could turn it into an array, such as a tensor, a list of
             numbers, or an empty list.
@@ -259,4 +260,15 @@ def _as_plain_array(value: Any) -> NDArray[Any] | None:
     # An empty queue is there to be filled. But an empty list may be the numbers of a task that has got no rows.
     is_of_numbers = hasattr(value, "dtype") or isinstance(value, list | tuple | range)
     is_empty_container = array.shape == (0,) and not is_of_numbers
-    return None if array.dtype.hasobject or is_empty_container else array
+    if array.dtype.hasobject or is_empty_container or _is_more_than_items(value, is_text=array.dtype.kind in "SU"):
+        return None
+    return array
+
+
+def _is_more_than_items(value: object, *, is_text: bool) -> bool:
+    """Return whether NumPy has kept only the keys of a mapping or the parameters of a model, here or in a sequence."""
+    if isinstance(value, str | bytes | complex | float | int | range | np.generic | np.ndarray):
+        return False
+    if isinstance(value, list | tuple | deque):
+        return any(_is_more_than_items(item, is_text=is_text) for item in value)
+    return is_text or isinstance(value, Mapping) or hasattr(type(value), "state_dict")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import ChainMap, UserDict
 
 import numpy as np
 import pytest
@@ -58,6 +59,23 @@ def test_anything_that_makes_an_array_may_be_protected(value):
 @pytest.mark.parametrize("array", [np.array([None]), np.array([{}, 1]), np.zeros(2, [("a", "O")])])
 def test_an_array_of_objects_is_protected_as_an_object(array):
     assert framework().protect("state", array) is array
+
+
+class Names:
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, index):
+        return ["head"][index]
+
+
+@pytest.mark.parametrize("value", [UserDict({1: 2}), ChainMap({"a": 1}), Names(), (Names(), Names())])
+def test_what_numpy_would_reduce_to_its_keys_is_protected_as_an_object(value):
+    assert framework().protect("state", value) is value
+
+
+def test_strings_become_an_array():
+    assert framework().protect("state", [["a", "b"]]).tolist() == [["a", "b"]]
 
 
 def test_an_empty_list_becomes_an_array_as_a_longer_one_does():

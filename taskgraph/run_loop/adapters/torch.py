@@ -8,7 +8,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from taskgraph.adapters.libraries.torch import workers
 from taskgraph.run_loop.hints import Accessors, hints, option
+from taskgraph.state.adapter import Adapter, add_rule, is_for_steps
 from taskgraph.state.kind import Kind
 
 torch: Any = import_module("torch")
@@ -30,6 +32,12 @@ def _determinism(module: Any, setter: Any) -> Accessors:
     return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
 
 
+def _has_workers(cls: type) -> bool:
+    return cls is workers.Batches and not is_for_steps()
+
+
+# A restore runs the code before the loop again, with files that are only replayed, and workers would inherit that.
+add_rule(_has_workers, Adapter(refuse=workers.refuse), steps_only=False, is_ours=False)
 hints.for_new_thread.append(lambda: partial(torch.set_grad_enabled, torch.is_grad_enabled()))
 hints.settings["torch"] = lambda module: ("the default type of torch", module, _DefaultType())
 hints.with_own_communicators.append(r"_distributed_c10d\.|Default process group has not|initializing torch.distrib")

@@ -74,10 +74,6 @@ def _growth(optimizer: Any) -> int:
 
 
 _TENSOR = TensorKind()
-_WITH_WORKERS = (
-    "an iterator with the worker processes of a DataLoader, which a restart would not find again: leave out "
-    "persistent_workers=True, and get all its batches in one step, or use num_workers=0"
-)
 
 declare(lambda cls: cls is torch.Tensor, kind=_TENSOR, numbers=Numbers(digest_of, size_of, arrays_of))
 declare("torch.Tensor", kind=_TENSOR, numbers=Numbers(digest_of, size_of))
@@ -95,7 +91,8 @@ declare(
     "torch.utils.data.dataloader._SingleProcessDataLoaderIter",  # PyTorch refuses to pickle it
     reduce=lambda batches: (type(batches).__new__, (type(batches),), vars(batches)),
 )
-declare("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", refuse=lambda _: _WITH_WORKERS)
+declare(lambda cls: cls is workers.Batches, kind=workers.BatchesKind(), reduce=workers.reduce_batches)
+declare("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", refuse=workers.refuse)
 
 declare(
     "torch.nn.parallel.DistributedDataParallel", kind=Replicated(), state_dict=Replicated.named_state, steps_only=True
@@ -118,7 +115,6 @@ declare("torch.distributed.device_mesh.DeviceMesh", handle=True)
 declare("torch.distributed._composable_state._State", handle=True)
 declare("torch.distributed.fsdp._fully_shard._fsdp_param.FSDPParam", handle=True)  # a closure of a hook has it
 declare("torch.distributed.fsdp._fully_shard._fsdp_param_group.FSDPParamGroup", handle=True)
-declare(lambda cls: cls is workers.Batches, kind=workers.BatchesKind(), reduce=workers.reduce_batches, steps_only=True)
 declare("torch.Stream", handle=True)
 declare("torch.Event", handle=True)
 declare(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.distributed.distributed_c10d"), handle=True)

@@ -248,7 +248,9 @@ def _array(tensor: Any) -> Any:
 
 
 def _tensor(whole: Any, dtype: Any, offset: int, shape: Any, strides: Any, requires_grad: bool) -> Any:
-    storage = (torch.from_numpy(whole) if isinstance(whole, np.ndarray) else whole).untyped_storage()
+    if isinstance(whole, np.ndarray):  # a read-only one is a view of a snapshot, which the tensor must not write to
+        whole = torch.from_numpy(whole) if whole.flags.writeable else _memory(whole)
+    storage = whole.untyped_storage()
     return view_of(storage, dtype, offset, shape, strides).requires_grad_(requires_grad)
 
 

@@ -359,6 +359,15 @@ class BatchesKind(Kind):
         value.restore(content)
 
 
+def refuse(batches: Any) -> str:
+    """Return why an iterator with workers cannot be saved, and what to do."""
+    leave_out = "leave out persistent_workers=True, and " if getattr(batches, "_persistent_workers", False) else ""
+    return (
+        "an iterator with the worker processes of a DataLoader, which a restart would not find again: "
+        f"{leave_out}get all its batches in one step, or use num_workers=0"
+    )
+
+
 def reduce_batches(batches: Batches) -> Reduced:
     """Return how to make `Batches` again."""
     return _batches_of, (batches.loader,), batches.progress, None, None, Batches.restore
