@@ -16,9 +16,10 @@ from contextlib import contextmanager
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.graph.carried import CarriedValues
+from taskgraph.graph.carried import CarriedValues, Doubt
+from taskgraph.graph.imports import around_imports
 from taskgraph.graph.init_comparison import InitComparison
-from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.objects import ProtectedObjects, roots_of
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.shared_values import SharedValues
 from taskgraph.graph.task_digests import TaskDigests, digests_of
@@ -109,6 +110,7 @@ class GraphAudit:
         known, self._tasks = self._tasks, {}
         with self._harmless():
             self._generators = self._shared_generators()
+            around_imports(self._generators.overlooked)  # a module may draw while it is imported
             self._shared = SharedValues(primaries)
             counts = Counter[type]()
             for replica in primaries:
@@ -153,8 +155,8 @@ class GraphAudit:
             for gap in self._shared.findings():
                 self._note(gap.subject, gap)
             for replica, carried in self._tasks.values():
-                for name, gap in carried.findings():
-                    self._note((type(replica.task), name), gap)
+                for name, finding in carried.findings():
+                    self._note((type(replica.task), name, type(finding)), finding)
                 self._cost_s += carried.watching_s
                 carried.watching_s = 0.0
                 if watches_next:
@@ -172,6 +174,7 @@ class GraphAudit:
     def close(self) -> None:
         """Stop watching the tasks."""
         self._is_watching = False
+        around_imports(None)
         for _, carried in self._tasks.values():
             carried.stop_watching()
 
@@ -194,7 +197,7 @@ class GraphAudit:
         self._definition.wrap(replica.id, task).init(framework)
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]
-        objects = framework.take_objects().values()
+        objects = roots_of(framework.take_objects())
         first, second = digests_of(replica).of_all(), TaskDigests(task, arrays, objects).of_all()
         return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
 
@@ -223,10 +226,13 @@ class GraphAudit:
             )
             self._note(name, Gap(name, why, remedy))
 
-    def _note(self, key: object, gap: Gap) -> None:
+    def _note(self, key: object, finding: Gap | Doubt) -> None:
         if key not in self._said and len(self._said) < MAX_FINDINGS:
             self._said.add(key)
-            self._findings.append(gap)
+            if isinstance(finding, Doubt):
+                say(str(finding))
+            else:
+                self._findings.append(finding)
 
     def _report(self) -> None:
         findings, self._findings = self._findings, []

@@ -12,18 +12,35 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from types import FrameType, MethodType
+from typing import NamedTuple
 
 import numpy as np
 
 from taskgraph.graph.attribute_watch import AttributeWatch, attributes_of_task
+from taskgraph.graph.calls import followed
 from taskgraph.graph.task_digests import Digests, TaskDigests
+from taskgraph.ids import TaskId
 from taskgraph.snapshots.replicas import Replica
 from taskgraph.snapshots.unprotected import read_after_epochs
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import differing
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
-from taskgraph.tasks.attribute_use import use_of
+from taskgraph.tasks.attribute_use import AttributeUse, use_of
+
+
+class Doubt(NamedTuple):
+    """An attribute of a task that epochs change, and whose code does not show whether they overwrite it first."""
+
+    name: str
+    task: TaskId
+
+    def __str__(self) -> str:
+        return (
+            f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? Its code does not "
+            "show whether an epoch overwrites it before any read. Run the program with TASKGRAPH_REHEARSE=1 in one "
+            f"process: if the result changes, protect it, and else write tg.scratch(self.{self.name})"
+        )
 
 
 class CarriedValues:
@@ -59,6 +76,7 @@ class CarriedValues:
         self._at_boundary: dict[str, Digests] = {}
         self._stale: dict[str, set[str]] = {}
         self._read: set[str] = set()
+        self._doubted: set[str] = set()
         self._watch: AttributeWatch | None = None
         self.watching_s = 0.0
 
@@ -80,10 +98,11 @@ class CarriedValues:
             self._watch.close()
             self._watch = None
 
-    def findings(self) -> Iterator[tuple[str, Gap]]:
+    def findings(self) -> Iterator[tuple[str, Gap | Doubt]]:
         """After the watched epoch: yield each attribute that it has read in a state which a failure would destroy."""
         self.stop_watching()
-        read, self._read = self._read, set()
+        certain, read = self._read, self._read | self._doubted
+        self._read, self._doubted = set(), set()
         if read and self._saved:
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
             self._ignored.update(saved)
@@ -91,9 +110,12 @@ class CarriedValues:
             self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
             read = {name for name in read if self._lost_paths(name)}
         for name in sorted(read):
-            gap = self._gap(name)
-            self._ignored.add(name)
-            yield name, gap
+            if name in certain:
+                gap = self._gap(name)
+                self._ignored.add(name)
+                yield name, gap
+            else:
+                yield name, Doubt(name, self._id)
 
     def _changed_paths(self, name: str) -> set[str]:
         return set(differing(self._first.get(name, {}), self._at_boundary[name]))
@@ -117,14 +139,22 @@ class CarriedValues:
             self.watching_s += time.perf_counter() - began
 
     def _on_load(self, name: str, frame: FrameType) -> None:
-        use = use_of(frame.f_code, frame.f_lasti, name)
-        if use is None:
-            return
+        if (use := use_of(frame.f_code, frame.f_lasti, name)) is not None:
+            for inner in followed(use, attributes_of_task(self._task).get(name), frame):
+                if self._stale.get(name):
+                    self._on_use(name, inner)
+                if inner.is_doubtful:  # the call has not run yet, so checksums cannot tell what its later reads find
+                    break
+
+    def _on_use(self, name: str, use: AttributeUse) -> None:
         at_boundary, labels = self._at_boundary[name], list(use.labels)
         while labels and "".join(labels) not in at_boundary:  # a method, or an element of an array
             if labels.pop().startswith(".") and use.overwrites:  # a new attribute, which replaces nothing
                 return
         used = {path for path in self._stale[name] if _is_within(path, "".join(labels))}
+        if use.is_doubtful:  # a later read of the same values still decides
+            self._doubted.update([name] if used else [])
+            return
         self._stale[name] -= used
         if used and not use.overwrites:
             # The epoch may have overwritten it under another name, such as that of a view.

@@ -113,7 +113,7 @@ class ProtectedObjects(SavedObjects):
         self._task, self._task_id = task, framework.task_id
         load_adapters()
         with self._explained():
-            self.roots = [root for name, value in objects.items() for root in _roots_of(name, value)]
+            self.roots = roots_of(objects)
             self._state = _ObjectState(task, framework, objects)
         attributes = attributes_of(task)
         named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
@@ -167,6 +167,11 @@ class ProtectedObjects(SavedObjects):
             yield
         except Unkeepable as error:
             raise UsageError(f"task {self._task_id} cannot protect its objects: {error}") from error
+
+
+def roots_of(objects: Mapping[str, object]) -> list[object]:
+    """Return protected objects, with the items of a tuple in its place. Raises UsageError like `ProtectedObjects`."""
+    return [root for name, value in objects.items() for root in _roots_of(name, value)]
 
 
 def _roots_of(name: str, value: object) -> Iterator[object]:

@@ -35,11 +35,22 @@ class SharedGenerators:
             if type(value) in GENERATORS and not random_state.is_of_process(value)
         }
         self._before = self._positions()
+        self._drawn: list[str] = []
 
     def drawn_from(self) -> list[str]:
         """Return the names of the generators that have changed since the last call, or since this object was made."""
         before, self._before = self._before, self._positions()
-        return [name for name, position in self._before.items() if before.get(name, position) != position]
+        drawn, self._drawn = self._drawn, []
+        return [name for name, now in self._before.items() if name in drawn or before.get(name, now) != now]
+
+    @contextmanager
+    def overlooked(self) -> Iterator[None]:
+        """Let `drawn_from` leave out the draws that are made in this context."""
+        self._drawn = self.drawn_from()
+        try:
+            yield
+        finally:
+            self._before = self._positions()
 
     @contextmanager
     def preserved(self) -> Iterator[None]:

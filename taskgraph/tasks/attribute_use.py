@@ -3,12 +3,14 @@
 ``self.buffer[:] = x`` loads ``self.buffer`` as ``self.total += x`` does, but it does not depend on the old content. The
 instruction that uses a value is the next one whose source text contains that of the value. That holds in all versions
 of Python, whereas the layout of the stack differs.
+
+If the value is given to a function of the program, `uses_of_parameter` tells what that one does with it.
 """
 
 from __future__ import annotations
 
 import dis
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
@@ -18,6 +20,29 @@ from taskgraph.tasks.bytecode import instructions_of
 _LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 _OVERWRITING_METHODS = ("clear", "fill", "fill_", "zero_", "copy_", "load_state_dict", "seed")
 _FORM = ("shape", "dtype", "ndim", "size", "device")
+_PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
+"""These hand out parts of an object, and do not read them."""
+_OVERWRITING_CALLS = ("copy_", "load_state_dict", "vector_to_parameters", "copyto")
+_VARIABLES = ("LOAD_FAST", "LOAD_FAST_CHECK", "LOAD_DEREF", "LOAD_GLOBAL")
+_BEFORE_CALL = ("PRECALL", "KW_NAMES", "LOAD_CONST", "EXTENDED_ARG")
+"""These have the source of the whole call, in one version of Python or another."""
+_Span = tuple[tuple[int, int], tuple[int, int]]
+
+
+class Call(NamedTuple):
+    """A call that gets a value.
+
+    Attributes
+    ----------
+    function
+        The names that lead to the function, such as ``("self", "load")``. Empty: it is a method of the value itself,
+        whose name is the last label of the use.
+    argument
+        The position or the keyword of the value.
+    """
+
+    function: tuple[str, ...]
+    argument: int | str
 
 
 class AttributeUse(NamedTuple):
@@ -30,10 +55,16 @@ class AttributeUse(NamedTuple):
         index that is no constant.
     overwrites
         True if that part is assigned, or written without regard to its content.
+    is_doubtful
+        True if the code may overwrite it, and does not show whether it does so before any read.
+    call
+        The call that gets that part, or None.
     """
 
     labels: tuple[str, ...] = ()
     overwrites: bool = False
+    is_doubtful: bool = False
+    call: Call | None = None
 
 
 @lru_cache(1024)
@@ -43,6 +74,29 @@ def use_of(code: CodeType, offset: int, name: str) -> AttributeUse | None:
     at = max(index for index, instruction in enumerate(instructions) if instruction.offset <= offset)
     if instructions[at].opname not in _LOADS or instructions[at].argval != name:  # as by `getattr`
         return AttributeUse()
+    return _use_at(code, instructions, at)
+
+
+@lru_cache(1024)
+def uses_of_parameter(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
+    """Return what a function does with a parameter, in the order of its code. What a branch overwrites is doubtful."""
+    return tuple(_uses_of_parameter(code, name))
+
+
+def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
+    instructions, has_branched = instructions_of(code), False
+    for at, instruction in enumerate(instructions):
+        has_branched = has_branched or instruction.opcode in dis.hasjrel
+        if instruction.argval != name or instruction.opcode not in (*dis.haslocal, *dis.hasfree):
+            continue
+        if not instruction.opname.startswith("LOAD_FAST") or instructions[at + 1].opname == "STORE_FAST":
+            yield AttributeUse()  # it has another name from here on, or an inner function has it
+        elif (use := _use_at(code, instructions, at)) is not None:
+            yield use._replace(is_doubtful=use.is_doubtful or (use.overwrites and has_branched))
+
+
+def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) -> AttributeUse | None:
+    """Return the use of the value that an instruction loads."""
     if at >= 2 and instructions[at - 2].argval == "copyto":
         return AttributeUse(overwrites=True)
     labels: list[str] = []
@@ -58,6 +112,8 @@ def use_of(code: CodeType, offset: int, name: str) -> AttributeUse | None:
             if instruction.argval in _OVERWRITING_METHODS:
                 return AttributeUse(tuple(labels), overwrites=True)
             label = f".{instruction.argval}"
+            if instruction.argval in _PART_METHODS and _may_overwrite(instructions, user):
+                return AttributeUse(tuple(labels), is_doubtful=True)
         else:
             break
         if is_exact:
@@ -66,7 +122,45 @@ def use_of(code: CodeType, offset: int, name: str) -> AttributeUse | None:
             return AttributeUse(tuple(labels), overwrites=True)
         at = user
     following = instructions[_through_variable(instructions, at) + 1]
-    return AttributeUse(tuple(labels), overwrites=_is_out_argument(following, code))
+    call = _call_with(code, instructions, at) if is_exact else None
+    return AttributeUse(tuple(labels), overwrites=_is_out_argument(following, code), call=call)
+
+
+def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:
+    """Return whether a function overwrites tensors or arrays by a call, from the line of an instruction on."""
+    line = (_span(instructions[at]) or ((0, 0),))[0][0]
+    later = [one for one in instructions if (span := _span(one)) is not None and span[1][0] >= line]
+    has_call = any(one.opcode in dis.hasname and one.argval in _OVERWRITING_CALLS for one in later)
+    return has_call or any((one.opname, one.argval) == ("STORE_ATTR", "data") for one in later)
+
+
+def _call_with(code: CodeType, instructions: Sequence[dis.Instruction], at: int) -> Call | None:
+    """Return the call that gets the value of an instruction as it is, or None if there is none or it is not plain."""
+    spans = [_span(one) for one in instructions]
+    if (own := spans[at]) is None:
+        return None
+    around = (index for index in range(at + 1, len(spans)) if _is_inside(own, spans[index]))
+    end = next((index for index in around if instructions[index].opname not in _BEFORE_CALL), None)
+    if end is None or instructions[end].opname not in ("CALL", "CALL_KW") or (whole := spans[end]) is None:
+        return None
+    if own[0] == whole[0]:
+        return Call((), 0)
+    inside = [(one, span) for one, span in zip(instructions, spans, strict=True) if span and _is_inside(span, whole)]
+    function = [one for one, span in inside if span[0] == whole[0] and one.opname != "PUSH_NULL"]
+    if not function or function[0].opname not in _VARIABLES or any(one.opname not in _LOADS for one in function[1:]):
+        return None
+    after = {span for _, span in inside if span[0] != whole[0]}
+    arguments = sorted(span for span in after if not any(_is_inside(span, other) for other in after))
+    if own not in arguments or len(arguments) != instructions[end].arg:
+        return None
+    named = (_keywords(instructions[index], code) for index in range(at + 1, end) if spans[index] == whole)
+    keywords = next(filter(None, named), ())
+    places = [*range(len(arguments) - len(keywords)), *keywords]
+    return Call(tuple(one.argval for one in function), places[arguments.index(own)])
+
+
+def _is_inside(inner: _Span, outer: _Span | None) -> bool:
+    return outer is not None and inner != outer and outer[0] <= inner[0] and inner[1] <= outer[1]
 
 
 def _through_variable(instructions: Sequence[dis.Instruction], at: int) -> int:
@@ -94,7 +188,7 @@ def _user_of(instructions: Sequence[dis.Instruction], at: int) -> int | None:
     return None
 
 
-def _span(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]] | None:
+def _span(instruction: dis.Instruction) -> _Span | None:
     """Return the line and the column at which the source of an instruction begins, and those at which it ends."""
     first, last, start, end = instruction.positions or (None,) * 4
     if first is None or last is None or start is None or end is None:
@@ -109,7 +203,12 @@ def _is_subscript(instruction: dis.Instruction) -> bool:
 
 def _is_out_argument(following: dis.Instruction, code: CodeType) -> bool:
     """Return whether a value is the last argument of a call and is named ``out``, given the next instruction."""
-    if following.opname not in ("KW_NAMES", "LOAD_CONST") or following.arg is None:
-        return False
-    names = code.co_consts[following.arg] if following.opname == "KW_NAMES" else following.argval
-    return isinstance(names, tuple) and names[-1:] == ("out",)
+    return _keywords(following, code)[-1:] == ("out",)
+
+
+def _keywords(instruction: dis.Instruction, code: CodeType) -> tuple[int | str, ...]:
+    """Return the keywords of a call if an instruction names them, or else nothing."""
+    if instruction.opname not in ("KW_NAMES", "LOAD_CONST") or instruction.arg is None:
+        return ()
+    names = code.co_consts[instruction.arg] if instruction.opname == "KW_NAMES" else instruction.argval
+    return names if isinstance(names, tuple) else ()

@@ -93,7 +93,39 @@ def scales_matrix(task):
     task.x.data *= 2
 
 
+def accumulate(target, source):
+    target += source
+
+
+def overwrite(source, *, target):
+    target[:] = source
+
+
+def overwrite_first(target, source):
+    target[:] = source + target[0]
+
+
+class Layer:
+    def __init__(self):
+        self.weight, self.bias = zeros(), zeros()
+
+    def load_weight(self, source):
+        overwrite(source, target=self.weight)
+
+    def load(self, source):
+        self.load_weight(source)
+        self.bias[:] = 0
+
+    def learn(self):
+        self.weight += 1
+        self.bias += 1
+
+
 CARRIED = [
+    (zeros, lambda task: accumulate(task.x, task.w)),
+    (zeros, lambda task: overwrite_first(task.x, task.w)),
+    (zeros, lambda task: (overwrite(task.x, target=task.w), accumulate(task.x, 1))),
+    (Layer, lambda task: (task.x.load_weight(task.w), task.x.learn())),
     (zeros, rebinds),
     (zeros, adds_in_place),
     (zeros, adds_to_part),
@@ -160,6 +192,8 @@ def empties_again(task):
 
 
 NOT_CARRIED = [
+    (zeros, lambda task: (overwrite(task.w * 2, target=task.x), accumulate(task.x, 1))),
+    (Layer, lambda task: (task.x.load(task.w), task.x.learn())),
     (zeros, assigns_first),
     (zeros, fills_first),
     (zeros, fills_under_another_name),
@@ -177,6 +211,41 @@ NOT_CARRIED = [
 @pytest.mark.parametrize(("first", "step"), NOT_CARRIED)
 def test_what_each_epoch_overwrites_or_leaves_alone_is_no_finding(findings, first, step):
     assert findings(first, step) == []
+
+
+def overwrite_if(is_wanted, target):
+    if is_wanted:
+        target[:] = 0
+    target += 1
+
+
+def test_what_the_code_cannot_decide_is_a_question_that_does_not_end_a_strict_job(capsys):
+    assert job_with(zeros, lambda task: overwrite_if(task.epoch, task.x), strict=1).start() == 0
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "does self.x of task 0 carry a value" in line and "TASKGRAPH_REHEARSE=1" in line
+
+
+def test_a_pair_beside_another_protected_object_is_no_finding(findings):
+    def setup(task, framework):
+        np.random.seed(0)
+        task.x, task.y = framework.protect("pair", ({"w": np.random.random(2)}, {"v": zeros()}))
+        task.z = framework.protect("z", [], copy=False)
+
+    assert findings(int, lambda task: task.z.append(task.x["w"] + task.y["v"][0]), setup=setup) == []
+
+
+@pytest.mark.parametrize("draws_too", [False, True])
+def test_the_draws_of_an_import_are_not_those_of_the_epoch(findings, tmp_path, monkeypatch, draws_too):
+    name = f"draws_when_imported_{draws_too}"
+    (tmp_path / f"{name}.py").write_text("import random; random.random()")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def step(task):
+        __import__(name)
+        if draws_too and task.epoch == 0:
+            random.random()
+
+    assert findings(int, step) == ["random"] * draws_too
 
 
 def test_a_view_of_protected_memory_is_no_finding(findings):

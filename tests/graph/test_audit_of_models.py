@@ -67,3 +67,47 @@ def test_only_what_a_failure_would_lose_is_named(capsys, caplog, protect, moment
     assert job.start() == 0
     assert re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err) == named
     assert not caplog.records
+
+
+def load(model, weights):
+    model.load_state_dict(weights)
+
+
+def load_by_keys(model, weights):
+    model.load_state_dict(dict(zip(model.state_dict(), weights.values(), strict=True)))
+
+
+def copy_each(model, weights):
+    with torch.no_grad():
+        for parameter, weight in zip(model.parameters(), weights.values(), strict=True):
+            parameter.copy_(weight)
+
+
+class Client(tg.Task):
+    def __init__(self, load):
+        self.load = load
+
+    def init(self, framework):
+        torch.manual_seed(0)
+        self.model = torch.nn.Linear(4, 1)
+        self.weights = framework.protect("weights", {"weight": torch.ones(1, 4), "bias": torch.ones(1)})
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.train)
+
+    def train(self, ins, outs):
+        self.load(self.model, self.weights)
+        self.model(torch.eye(4)).square().sum().backward()
+        torch.optim.SGD(self.model.parameters(), 0.1).step()
+        self.model.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("function", "said"),
+    [(load, []), (load_by_keys, []), (copy_each, ["does"]), (lambda model, weights: None, ["NOT PROTECTED:"])],
+)
+def test_a_model_that_a_function_overwrites_in_each_epoch_is_not_called_unprotected(capsys, function, said):
+    job = tg.Job("clients", num_tasks=1, epochs=5, progress="off")
+    job.set_task_builder(lambda task_id: Client(function))
+    assert job.start() == 0
+    assert re.findall(r"taskgraph: (.*?) self.model", capsys.readouterr().err) == said
