@@ -42,6 +42,7 @@ _CHOICES = {
     "array": ArrayUse,
 }
 _SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter", "balance", "other_ranks")
+_LONGEST_PATH = 4096
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -300,6 +301,10 @@ class Config:
             raise UsageError(f"inputs={self.inputs!r} is not a tuple: set it in the driver, by Job(inputs=...)")
         if self.checkpoint is not None and (not isinstance(self.checkpoint, str) or not self.checkpoint):
             raise UsageError(f"checkpoint={self.checkpoint!r} is not a URL: give a path, or a str that fsspec supports")
+        if (length := len(self.checkpoint or "")) > _LONGEST_PATH:
+            raise UsageError(
+                f"checkpoint={self.checkpoint!r:.60}... has {length} characters: give at most {_LONGEST_PATH}"
+            )
         if self.checkpoint_every_s is not None:
             self._bound("checkpoint_every_s", 0.1, 1e9)
             if self.checkpoint_every != "auto":

@@ -64,7 +64,7 @@ _CHANGES = "changes-"
 _DIGESTS = "digests-"
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
 _PATTERN = re.compile(r"[*?\[]")
-_LASTING = (PermissionError, NotADirectoryError, IsADirectoryError, FileExistsError, FileNotFoundError)
+_LASTING = (PermissionError, NotADirectoryError, IsADirectoryError, FileExistsError, FileNotFoundError, RecursionError)
 _LASTING_NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP})
 """Errors that do not pass unless a person does something."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0

@@ -70,7 +70,8 @@ _GO_ARCHITECTURES = {"aarch64": "arm64", "s390x": "s390x", "riscv64": "riscv64"}
 
 # Variables that etcd must not inherit: those of the launcher, which would count etcd as a rank; settings of the user's
 # own etcd; and secrets of the job.
-_NOT_INHERITED = (*LAUNCHERS_OWN, "ETCD_", "TASKGRAPH_")
+_NOT_INHERITED = (*LAUNCHERS_OWN, "ETCD_", "TASKGRAPH_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
+"""In either case. etcd connects to its own addresses, and would do that through a web proxy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +233,7 @@ def _spawn(
     program: Path, directory: Path, address: str, flags: list[str], ends_with_parent: bool
 ) -> tuple[subprocess.Popen[bytes], int]:
     """Start the process. Return it with the offset in the log at which its output begins."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
+    environment = {name: value for name, value in os.environ.items() if not name.upper().startswith(_NOT_INHERITED)}
     if platform.machine() in _GO_ARCHITECTURES:  # etcd 3.4 starts on these only if it is told to
         environment["ETCD_UNSUPPORTED_ARCH"] = _GO_ARCHITECTURES[platform.machine()]
     command = [str(program), *_flags(directory, address), *flags]

@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import wraps
+from types import FunctionType
 from typing import Any, Protocol
 
 from taskgraph.checkpoints.inputs import describe
@@ -21,12 +23,17 @@ from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.system.launcher import Launched, detect, launchers, warn_of_lone_tasks
+from taskgraph.system.memory import available_memory
 from taskgraph.system.mpi_finalize import finalize_postponed
 from taskgraph.system.processes import Process
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 from taskgraph.watch.console.log import name_warnings
 from taskgraph.watch.console.reporter import Reporter
+
+_MANY_TASKS = 100_000
+_TASK_BYTES, _PLACE_BYTES = 2048, 8
+"""Lower bounds of what a task costs the process that runs it, and each process that knows where it runs."""
 
 
 class TaskBuilder(Protocol):
@@ -46,6 +53,35 @@ def _takes_task_id(build: Callable[..., object]) -> bool:
     except TypeError:
         return False
     return True
+
+
+def _explaining(cls: type) -> Callable[[TaskId], object]:
+    """Return a builder that calls a class. Its signature may not show that it refuses the id, as with ``*args``."""
+
+    @wraps(cls, updated=())
+    def build(task_id: TaskId) -> object:
+        try:
+            return cls(task_id)
+        except TypeError as error:
+            raise UsageError(
+                f"the task builder is called with the id of a task, and {cls.__name__}({task_id}) has failed: {error}. "
+                f"If it takes no id, write set_task_builder(lambda task_id: {cls.__name__}(...))"
+            ) from error
+
+    return build
+
+
+def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
+    """Raise UsageError if this process cannot hold its share of the tasks, however small they are."""
+    ranks = 1 if launched is None else launched.size
+    if num_tasks < _MANY_TASKS or ranks is None:
+        return
+    needed, free = num_tasks * (_PLACE_BYTES + _TASK_BYTES // ranks), available_memory()
+    if needed > free:
+        raise UsageError(
+            f"num_tasks={num_tasks} needs at least {needed >> 20} MiB in each process, and {free >> 20} MiB are free: "
+            "use fewer tasks, each with more of the work"
+        )
 
 
 class BaseJob:
@@ -108,6 +144,10 @@ class BaseJob:
     def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
         """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
         build = getattr(builder, "build", builder)
+        if isinstance(builder, type) and issubclass(builder, Task):  # a method `build` is the task's own business
+            build = builder
+        elif isinstance(builder, type) and isinstance(inspect.getattr_static(builder, "build", None), FunctionType):
+            raise UsageError(f"builder={builder.__name__} is a class: give an object of it, {builder.__name__}(...)")
         if not callable(build):
             raise UsageError(f"builder={builder!r} is neither callable nor has a build method")
         if not _takes_task_id(build):
@@ -116,7 +156,7 @@ class BaseJob:
                 f"the task builder is called with the id of a task, and {name} does not take that as its one argument: "
                 f"write set_task_builder(lambda task_id: {name}(...))"
             )
-        self._build = build
+        self._build = _explaining(build) if isinstance(build, type) else build
 
     def start(self) -> int:
         """Run the job until it ends. Call it on every rank. Each call is a new run.
@@ -150,6 +190,7 @@ class BaseJob:
         if number is not None:
             program = self._with_number(replace(program, config=number.config), number)
         launched = detect(os.environ)
+        _refuse_too_many(self.config.num_tasks, launched)
         reporter = self._reporter(launched)
         with finalize_postponed():
             if launched is None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.tombstone import Tombstone
+from taskgraph.protocol.tombstone import Evidence, Tombstone
 
 log = logging.getLogger(__name__)
 
@@ -47,10 +47,17 @@ class Recovered:
 
 
 class Timeline:
-    """Records times. The sidecar's thread calls `on_tombstone`; the main thread calls everything else."""
+    """Records times. The sidecar's thread calls `on_tombstone`; the main thread calls everything else.
 
-    def __init__(self, rank: Rank, decision: Decision) -> None:
+    Parameters
+    ----------
+    lease_s
+        For how long a host has been silent when it gets its tombstone.
+    """
+
+    def __init__(self, rank: Rank, decision: Decision, lease_s: float = 0.0) -> None:
         self._rank = rank
+        self._lease_s = lease_s
         self._decision = decision
         self._received: dict[Rank, tuple[Tombstone, float]] = {}
         self._latest: tuple[Recovered, float] | None = None
@@ -70,7 +77,7 @@ class Timeline:
         dead = [rank for rank in before.live if rank not in decision.host_of]
         received = [heard[rank] for rank in dead if rank in heard]
         known_at = min((at for _, at in received), default=agreed_at)
-        died_at = min((min(tombstone.died_at or at, at) for tombstone, at in received), default=known_at)
+        died_at = min((self._time_of(tombstone, at) for tombstone, at in received), default=known_at)
         recovered = Recovered(
             before=before,
             decision=decision,
@@ -82,6 +89,11 @@ class Timeline:
         self._latest, self.is_behind = (recovered, died_at), True
         self._log(recovered)
         return recovered
+
+    def _time_of(self, tombstone: Tombstone, received_at: float) -> float:
+        """Return when the ranks of a tombstone stopped working."""
+        silent_s = self._lease_s if tombstone.evidence is Evidence.LEASE else 0.0
+        return min(tombstone.died_at or received_at, received_at) - silent_s
 
     def epoch(self, epoch: Epoch, now: float) -> None:
         """Record, after a failure, that an epoch begins. When the second begins, the first is committed."""

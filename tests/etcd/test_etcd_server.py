@@ -74,11 +74,13 @@ def test_its_files_are_its_users_alone(server: EtcdServer):
 def test_it_has_its_own_session_and_nothing_of_the_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for name in ("PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PRTE_X", "ETCD_LISTEN_CLIENT_URLS", "TASKGRAPH_ETCD_PASSWORD"):
         monkeypatch.setenv(name, "http://0.0.0.0:1")
+    for name in ("https_proxy", "HTTP_PROXY"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
     server = etcd_server.start(tmp_path / "etcd", LIMIT_S)
     try:
         assert os.getsid(server.pid) == server.pid
         names = environment_of(server.pid)
-        assert "PATH" in names
+        assert "PATH" in names and not {"https_proxy", "HTTP_PROXY"} & names
         assert [name for name in names if name.startswith(("PMIX_", "OMPI_", "PRTE_", "ETCD_", "TASKGRAPH_"))] == []
     finally:
         server.stop()

@@ -210,3 +210,35 @@ def test_too_few_ranks_for_the_backups_are_a_warning_that_says_how_many_there_ar
 def test_in_one_process_nobody_expects_backups(caplog):
     assert job_of(idle, backups=1).start() == 0
     assert caplog.text == ""
+
+
+class PassesArgumentsOn(tg.Task):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+
+
+class Builder:
+    def build(self, task_id):
+        return PassesArgumentsOn()
+
+
+@pytest.mark.parametrize(
+    ("cls", "advice"), [(PassesArgumentsOn, r"lambda task_id: PassesArgumentsOn\("), (Builder, "give an object of it")]
+)
+def test_a_class_that_is_no_task_builder_is_refused_with_what_to_write(cls, advice):
+    job = tg.Job("classes", num_tasks=1, epochs=1)
+    with pytest.raises(tg.UsageError, match=advice):
+        job.set_task_builder(cls) or job.start()
+
+
+def test_more_tasks_than_the_memory_holds_are_refused(monkeypatch):
+    monkeypatch.setattr("taskgraph.rank.base_job.available_memory", lambda: 1 << 40)
+    job = tg.Job("many", num_tasks=2**31 - 1)
+    job.set_task_builder(Builder())
+    with pytest.raises(tg.UsageError, match="num_tasks=2147483647 needs at least"):
+        job.start()
+
+
+def test_a_place_for_checkpoints_that_is_longer_than_any_path_is_refused():
+    with pytest.raises(tg.UsageError, match="has 40000 characters"):
+        tg.Job("long", num_tasks=1, checkpoint="a/" * 20_000)

@@ -365,6 +365,13 @@ def test_phases_are_counted_from_the_death(caplog):
     assert not timeline.is_behind
 
 
+def test_the_pause_after_a_silent_host_includes_its_lease():
+    before, after = before_and_after()
+    timeline = Timeline(0, before, lease_s=3.0)
+    timeline.on_tombstone(Tombstone((1,), Evidence.LEASE, "the keeper of host n2"), 100.0)
+    assert timeline.resumed(after, agreed_at=100.25, now=100.5).restored_s == 3.5
+
+
 def test_a_clock_that_goes_ahead_on_another_host_makes_no_phase_negative():
     before, after = before_and_after()
     timeline = Timeline(0, before)
