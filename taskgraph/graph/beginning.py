@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import itertools
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
+from taskgraph.graph.audit import FIRST_TASKS
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.task_digests import TaskDigests
 from taskgraph.ids import TaskId
@@ -22,6 +24,12 @@ def beginning_of(task: Task) -> dict[str, int]:
         load_adapters()
         found |= {name: checksum(sorted(one.items())) for name, one in TaskDigests(task, (), ()).of_all().items()}
     return found
+
+
+def of_first_tasks() -> Callable[[Task], dict[str, int]]:
+    """Return `beginning_of` for the first few tasks that it gets. It takes no time for the others, and is empty."""
+    count = itertools.count()
+    return lambda task: beginning_of(task) if next(count) < FIRST_TASKS else {}
 
 
 def beginning_of_copy(definition: JobDefinition, variables: Mapping[str, object], task_id: TaskId) -> dict[str, int]:

@@ -14,7 +14,7 @@ from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Placement, Resuming
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
-from taskgraph.graph.beginning import beginning_of, beginning_of_copy
+from taskgraph.graph.beginning import beginning_of, beginning_of_copy, of_first_tasks
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
@@ -183,6 +183,8 @@ class Job(BaseJob):
         program = replace(program, protect_objects=ProtectedObjects, audit=audit, codec=GraphCodec)
         program = replace(program, take_results=self._take_results, place=self._placing)
         self._encoded, self._results, self._is_main = None, None, False
+        if self.config.supervised is not None:  # to tell it from the other jobs of its program after a relaunch
+            program = replace(program, beginning_of=of_first_tasks())
         if self.config.random_streams:
             seed = self.config.seed
             program = replace(program, build=partial(build_seeded, seed, program.build), wrap=partial(SeededTask, seed))

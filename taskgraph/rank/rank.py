@@ -57,6 +57,7 @@ from taskgraph.rank.start.handover import hand_over
 from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
+from taskgraph.rank.start.skipped_jobs import note_beginning
 from taskgraph.snapshots.hooks import JoinedRanks
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.system.host_directory import HostDir
@@ -314,6 +315,11 @@ def _worker(
             communicator, status_line, definition.config.waiting, site.ranks_here, runner, codec, handlers
         )
 
+    def adopted(decision: Decision) -> None:
+        background.adopted(decision)
+        if site.attempt is not None and decision.is_first:
+            note_beginning(site.attempt, site.rank, definition.config, worker.primaries)
+
     launched_by = launchers(Process.current())
     control = RankControl(
         site.rank,
@@ -323,7 +329,7 @@ def _worker(
         observer=observer,
         abort=partial(end_all_ranks, communicator),
         reached=partial(shared.rank_status.reached, site.index),
-        adopted=background.adopted,
+        adopted=adopted,
         launcher_gone=lambda: not all(map(alive, launched_by)),
         gate=gate,
         must_write=background.must_write,
@@ -334,7 +340,8 @@ def _worker(
         on_finishing=background.finishing,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
-    return Worker(definition, site.rank, site.host, decision, connect, snapshots, control), control
+    worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control)
+    return worker, control
 
 
 def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:

@@ -88,9 +88,11 @@ class JobDefinition:
         Makes the codec of a rank.
     take_results
         Gets the results of all tasks when the job has finished, and whether this is the main rank. Only a graph has it.
-    beginning_of, choose_checkpoints
-        Only a graph with checkpoints has them. The first returns `Replica.began`. The second gets the tasks that this
-        rank shall compare with checkpoints of the job's name, and returns the options with the name of the right ones.
+    beginning_of
+        Returns `Replica.began`. Only a graph with checkpoints or a supervisor has it.
+    choose_checkpoints
+        Gets the tasks that this rank shall compare with the checkpoints of the job's name, and returns the options with
+        the name of the right ones. Only a graph with checkpoints has it.
     """
 
     config: Config

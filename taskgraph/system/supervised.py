@@ -129,6 +129,14 @@ class SupervisedAttempt:
         """Record at which boundary this attempt resumed, and why there."""
         self._write("resumed", json.dumps([boundary, why]))
 
+    def began(self, rank: Rank, note: str) -> None:
+        """Record how the tasks of a rank have begun."""
+        self._write(f"began.{rank}", note)
+
+    def beginnings(self) -> list[str]:
+        """Return what the ranks of this machine have given to `began`."""
+        return [note for path in self.directory.glob(f"{self._file('began').name}.*") if (note := read_note(path))]
+
     def arrived(self, position: str) -> None:
         """Record where in its loops a program with `taskgraph.steps` has resumed."""
         self._write("arrived", position)

@@ -87,3 +87,39 @@ def test_the_status_of_the_program_is_not_lost(mpirun, fault, end, status):
     assert mpirun.run(PROGRAM, ranks=4, ulfm=True, args=[0, end], env=env).status == status
     with supervised([0, end], program=PROGRAM, env=env) as job:
         assert job.finish(LIMIT_S).status == status
+
+
+SWEEP = """
+import os, sys, time, taskgraph as tg
+
+class Fit(tg.Task):
+    def init(self, framework):
+        self.rate, self.w = rate, framework.protect("w", 0)
+
+    def set_epoch(self, ctx, epoch):
+        if (rate, epoch, ctx.task_id) == (2, 5, 0) and not os.path.exists("killed"):
+            os.mkdir("killed")
+            os.kill(os.getppid(), 9)  # the launcher
+            time.sleep(60)
+        ctx.compose(lambda ins, outs: self.w.__iadd__(self.rate))
+
+    def exit(self):
+        return int(self.w)
+
+os.chdir(sys.argv[1])
+for rate in [rate for rate in (1, 2, 3) if not os.path.exists(str(rate))]:
+    job = tg.Job("fit", num_tasks=2, epochs=10)
+    job.set_task_builder(lambda task_id: Fit())
+    if job.start() == 0 and job.is_main:
+        os.mkdir(str(rate))
+        print("result fit", job.results[0], flush=True)
+"""
+
+
+@pytest.mark.soak
+def test_a_relaunched_sweep_that_skips_its_finished_trials_gives_none_the_snapshots_of_another(tmp_path):
+    (program := tmp_path / "sweep.py").write_text(SWEEP)
+    with supervised([tmp_path], ranks=2, program=program) as job:
+        done = job.finish(LIMIT_S)
+    assert (done.status, results(done.stdout)) == (0, ["fit 10", "fit 20", "fit 30"]), done
+    assert "launching it again" in done.stderr

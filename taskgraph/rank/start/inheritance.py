@@ -118,6 +118,19 @@ def remove_of_other_ranks(host: Host, attempt: SupervisedAttempt, ranks: int) ->
             remove(directory)
 
 
+def remove_of_job(host: Host, attempt: SupervisedAttempt) -> None:
+    """Remove the snapshots that earlier attempts have left under the number of this job. They are another job's."""
+    for directory, spec in directories(shared_memory(), attempt.supervisor_id):
+        if (
+            spec.host == host
+            and spec.attempt is not None
+            and spec.attempt.job == attempt.job
+            and spec.attempt != attempt
+        ):
+            end_all(directory)
+            remove(directory)
+
+
 def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> InheritedSnapshots | None:
     """Take over the snapshots that earlier attempts of a run left on this host. Return None if there are none.
 

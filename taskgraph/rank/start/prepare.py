@@ -24,7 +24,8 @@ from taskgraph.protocol.etcd_keys import host_of
 from taskgraph.protocol.placement import Layout, Placed, assign, workers_among
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.rank.start.etcd import own_etcd
-from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_other_ranks
+from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_job, remove_of_other_ranks
+from taskgraph.rank.start.skipped_jobs import forget_if_displaced
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
@@ -117,6 +118,8 @@ def prepare_host(
         directory = HostDir.open(path)
         if site.attempt is not None and site.attempt.number and config.other_ranks:
             remove_of_other_ranks(site.host, site.attempt, len(site.hosts))
+        if site.attempt is not None and is_displaced:
+            remove_of_job(site.host, site.attempt)
         found = None if site.attempt is None else inherit(directory, site.host, site.attempt)
         if not directory.slots.exists():
             SlotDir.create(directory.slots)
@@ -125,8 +128,11 @@ def prepare_host(
             pass_on(directory, found.commit_point)
         return found
 
+    is_displaced = False
     if site.attempt is not None and site.attempt.number:
         together(communicator, wait_for_turn)
+        if site.attempt.job:
+            is_displaced = any(from_all(communicator, site.index == 0 and forget_if_displaced(site.attempt)))
     everywhere = from_all(communicator, together(communicator, fill))
 
     def join() -> HostDir:
