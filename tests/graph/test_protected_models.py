@@ -66,7 +66,8 @@ for faults in ("", "kill rank=1 epoch=4"):
 
 
 def test_a_loader_with_workers_and_an_optimizer_are_restored_without_a_warning(mpirun, tmp_path):
-    done = mpirun.run(LEARNER, ranks=2, args=[tmp_path], timeout_s=240)
+    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    done = mpirun.run(LEARNER, ranks=2, args=[tmp_path], env=env, timeout_s=240)
     whole, recovered = done.stdout.splitlines()
     assert (done.status, recovered) == (0, whole) and "fault injected" in done.stderr, done
     assert "Warning" not in done.stderr, done

@@ -66,6 +66,28 @@ def test_tg_run_survives_a_death_wherever_the_project_calls_it(mpirun, tmp_path)
     assert WARNING not in done.stderr
 
 
+ON_A_FAST_NETWORK = """
+import os, pathlib, sys
+glob = pathlib.Path.glob
+pathlib.Path.glob = lambda path, pattern: [path / "cxi0"] if pattern.startswith("cxi") else glob(path, pattern)
+sys.path.append(sys.argv[1])
+project = __import__("project")
+assert "OMPI_MCA_mpi_ft_enable" not in os.environ
+project.main()
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("starts_mpi", [False, True])
+def test_on_a_fast_network_only_the_job_turns_ulfm_on_and_warns_if_it_is_too_late(mpirun, tmp_path, starts_mpi):
+    without_mpi = LOOP.replace("from mpi4py import MPI", "").replace(", MPI.SUM", "")
+    (tmp_path / "project.py").write_text(LOOP if starts_mpi else without_mpi)
+    env = {} if starts_mpi else {"TASKGRAPH_FAULTS": "kill rank=0 step=10"}
+    done = mpirun.run(ON_A_FAST_NETWORK, ranks=2, args=[tmp_path], env=env)
+    assert (done.status, done.stdout) == (0, "570\n"), done
+    assert ("because MPI was started before the job" if starts_mpi else "1 failure survived") in done.stderr, done
+
+
 @pytest.mark.soak
 def test_a_program_with_steps_ends_on_a_death_also_if_its_source_does_not_show_them(mpirun):
     program = (
