@@ -38,7 +38,10 @@ SHARED = "taskgraph._native._cyutility"
 """Cython writes its runtime, such as that of memoryviews, into this module, and not into each of the others."""
 LOOPING = ("blocks",)
 """These hash and copy all memory of a snapshot, and get -O3. Other C mostly calls Python, where -O2 is as fast."""
-COLD = ("_cyutility", "aligned", "exit_guard", "generator_frames", "interpreter", "lifelines", "mapped_file", "sets")
+COLD = (
+    "_cyutility", "aligned", "exit_guard", "generator_frames", "interpreter", "lifelines", "long_values", "mapped_file",
+    "packing", "sets",
+)  # fmt: skip
 """These run rarely, or only pass a call on. They get -O1, which compiles in half the time of -O3."""
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
 MPI_DECLARATION = re.compile(

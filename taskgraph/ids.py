@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from functools import cached_property
+from typing import Any, NamedTuple, TypeAlias
 
 Rank: TypeAlias = int
 """Number of an MPI process in the job, 0..N-1."""
@@ -36,15 +38,33 @@ class ChannelId(NamedTuple):
         return f"{self.source} -> {self.destination} {self.tag!r}"
 
 
+class Group(tuple[TaskId, ...]):
+    """The ascending ids of some tasks. Each of these looks it up, so neither that nor its hash may take long."""
+
+    @cached_property
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __contains__(self, task: Any) -> bool:
+        at = bisect_left(self, task)
+        return at < len(self) and self[at] == task
+
+
+_FROM_ROOT = ("broadcast", "scatter")
+
+
 class CollectiveId(NamedTuple):
     """A collective channel. All tasks that take part compose the same one.
 
     Attributes
     ----------
     kind
-        ``"reduce"``, ``"allreduce"``, ``"broadcast"``, ``"gather"`` or ``"allgather"``.
+        The name of the method of `Context` that has made it, such as ``"allreduce"``.
     group
-        Its tasks, ascending: a range if they have no gap.
+        Its tasks, ascending: a range if they have no gap, and otherwise a `Group`.
     root
         The one task that gives the value, or gets the result; None if all do. It need not belong to the group.
     op
@@ -60,12 +80,12 @@ class CollectiveId(NamedTuple):
     @property
     def sources(self) -> Sequence[TaskId]:
         """The tasks that give a value."""
-        return (self.root,) if self.root is not None and self.kind == "broadcast" else self.group
+        return (self.root,) if self.root is not None and self.kind in _FROM_ROOT else self.group
 
     @property
     def receivers(self) -> Sequence[TaskId]:
         """The tasks that get the result."""
-        return self.group if self.root is None or self.kind == "broadcast" else (self.root,)
+        return self.group if self.root is None or self.kind in _FROM_ROOT else (self.root,)
 
     def __str__(self) -> str:
         root = "" if self.root is None else f", root {self.root}"

@@ -4,25 +4,19 @@ from typing import Any, final
 from taskgraph._native.channel import InboundChannel, OutboundChannel, Port
 from taskgraph._native.graph_runner import GraphRunner, Relay
 from taskgraph.ids import CollectiveId, TaskId
-from taskgraph.protocol.collective_plan import CollectivePlan
 
 @final
 class Result: ...
 
-@final
-class Part(Relay): ...
-
-@final
 class Collective:
     def __init__(
-        self,
-        runner: GraphRunner,
-        id: CollectiveId,
-        key: int,
-        plan: CollectivePlan,
-        way: Callable[[TaskId], Port | None],
-        warn: Callable[[str, str], None],
+        self, runner: GraphRunner, id: CollectiveId, key: int, way: Callable[[TaskId], Port | None]
     ) -> None: ...
+
+@final
+class Conversation(Relay):
+    def __init__(self, collective: Collective, process: int) -> None: ...
+    def send(self, process: int, label: tuple[int, ...], value: object) -> None: ...
 
 @final
 class CollectiveIn(InboundChannel):

@@ -1,68 +1,33 @@
-"""Collective channels: their ends in a task, and the work of a rank between these (`protocol.collective_plan`).
+"""The ends of collective channels in a task, and what the work of a rank between them has in common for all kinds.
 
-A part is combined as soon as both of its halves are there, in the `put` that completes it or between two processors.
-All tasks of the rank share the result. Each that wants its own gets a copy, and the last one the original.
+`tree_collective` has that work for reductions, gathers and broadcasts, and `exchange` for exchanges and scatters.
+
+All tasks of the rank share a result. Each that wants its own gets a copy, and the last one the original.
 
 Rule: a value that is on its way to another rank, or that a task has lent, is never written to.
 """
 
 cimport cython
-cimport numpy as cnp
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
 from taskgraph._native.channel cimport Port, own_copy, scrambled
-from taskgraph._native.combining cimport Combiner, is_dense, kept, read_only, with_candidates
-from taskgraph._native.graph_runner cimport GraphRunner, Relay
-from taskgraph._native.message cimport PIECEWISE_BYTES, copied
-
-from taskgraph.errors import GraphError
-from taskgraph.ids import tasks_as_text
-from taskgraph.tasks.leaves import Mismatch
-
-cnp.import_array()
-
-cdef enum Hold:         # what this rank may do with a value
-    OWNED               # anything
-    SHARED              # read it until the epoch ends
-    BORROWED            # read it until `put` returns
-
-cdef enum Purpose:      # of a key
-    IN_END = 1
-    OUT_END = 2
-    PART = 3
+from taskgraph._native.combining cimport read_only
 
 
-cdef inline uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept:
+cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept:
     """Return a key of 63 bits, like that of any other channel."""
     return scrambled(scrambled(collective + <uint64_t>purpose) + number) >> 1
 
 
 @cython.final
 cdef class Result:
-    """The result of a collective in one epoch, for all tasks of this rank."""
+    """The result of a collective in one epoch, for some tasks of this rank."""
     cdef object value
     cdef Hold hold
     cdef Py_ssize_t readers     # so many tasks have not asked for it yet
 
 
-@cython.final
-cdef class Part(Relay):
-    """A `taskgraph.protocol.collective_plan.TreePart` while it runs."""
-    cdef Collective collective
-    cdef Part parent
-    cdef Py_ssize_t start, end
-    cdef uint64_t key
-    cdef tuple ports
-    cdef Part first             # the half that has come first in this epoch; None: neither has
-    cdef object value           # while it waits for the other half of its parent
-    cdef Hold hold
-
-    cdef int take(self, object value) except -1:
-        return self.collective.arrive(self, value, OWNED)
-
-
-@cython.final
 cdef class Collective:
     """The work of one rank for one collective, in one generation.
 
@@ -71,144 +36,88 @@ cdef class Collective:
     id : CollectiveId
     key : int
         A hash of `id`.
-    plan : CollectivePlan
     way
         See `EpochRunner.connect`.
-    warn : callable
-        Takes the subject and the text of a warning, which the job prints once.
     """
-    cdef GraphRunner runner
-    cdef object id
-    cdef object warn
-    cdef Combiner combiner      # of sum, max or min; else None
-    cdef object function        # of the user, or Python's max or min; else None
-    cdef bint gathers
-    cdef list parts, reader_keys
-    cdef dict leaves            # task -> Part
-    cdef Py_ssize_t missing     # so many parts have not come in this epoch; 0: none has
-    cdef object __weakref__
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, plan, way, warn):
-        cdef Part part
-        self.runner, self.id, self.warn, self.parts = runner, id, warn, []
-        self.combiner = Combiner(id.op, runner.codec) if id.op in ("sum", "max", "min") else None
-        self.gathers = id.kind.endswith("gather")
-        for planned in plan.parts:
-            part = Part()
-            part.collective, part.start, part.end = self, planned.start, planned.end
-            part.parent = None if planned.parent is None else self.parts[planned.parent]
-            part.key = key_of(key, PART, <uint64_t>part.start << 32 | <uint64_t>part.end)
-            part.ports = tuple([way(task) for task in planned.to])
-            self.parts.append(part)
-            if planned.source is not None:
-                way(planned.source)
-                runner.add_relay(part.key, part)
-        self.leaves = {task: self.parts[index] for task, index in plan.leaves.items()}
-        self.reader_keys = [key_of(key, IN_END, task) for task in plan.readers]
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, way):
+        self.runner, self.id, self.key, self.way = runner, id, key, way
 
     cdef int give(self, task, object value, bint copy) except -1:
         """Take the value of a task of this rank."""
-        cdef Hold hold = OWNED if copy else SHARED
-        if self.combiner is not None and copy and is_dense(value):
-            hold = BORROWED
-        elif self.combiner is not None or is_dense(value):
-            value = kept(value, self.runner, copy)
-            if self.combiner is not None and self.function is not None:
-                value = with_candidates(value)
-        else:
-            value, hold = own_copy(value, self.runner.codec), OWNED
-        return self.arrive(self.leaves[task], [value] if self.gathers else value, hold)
-
-    cdef int arrive(self, Part part, object value, Hold hold) except -1:
-        """Send a part on, and combine it with its other half, as far up the tree as the halves are there."""
-        cdef Part other
-        if not self.missing:
-            self.missing = len(self.parts)
-            self.runner.owed += 1
-        while True:
-            self.missing -= 1
-            other = None if part.parent is None else part.parent.first
-            if hold == BORROWED and (other is None or part.ports):
-                value, hold = copied(<ndarray>value), OWNED
-            if part.ports:
-                hold = self.send(part, value, hold)
-            if other is None:
-                break
-            waiting, other.value, part.parent.first = other.value, None, None
-            if other.start < part.start:
-                value = self.combine(other, waiting, other.hold, part, value, hold)
-            else:
-                value = self.combine(part, value, hold, other, waiting, other.hold)
-            if self.combiner is not None:
-                hold = OWNED
-            elif not self.gathers or other.hold != OWNED:     # the user's function may keep what it returns
-                hold = SHARED
-            part = part.parent
-        if part.parent is not None:
-            part.value, part.hold, part.parent.first = value, hold, part
-        elif self.reader_keys and part is self.parts[0]:
-            self.deliver(value, hold)
-        if not self.missing:
-            self.runner.owed -= 1
-        return 0
-
-    cdef Hold send(self, Part part, object value, Hold hold) except *:
-        """Send a part to other ranks. Return what this rank may still do with it."""
-        cdef Port port
-        for port in part.ports:
-            port.send(part.key, self.runner.number, value, False)
-        if self.runner.hook is not None:
-            self.runner.hook("send.put", None)
-        is_copied = type(value) is not ndarray or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES
-        return hold if is_copied else SHARED
-
-    cdef object combine(self, Part left, left_value, Hold left_hold, Part right, right_value, Hold right_hold):
-        if self.gathers:
-            return left_value + right_value
-        try:
-            if self.combiner is None:
-                return self.function(self.own(left_value, left_hold), self.own(right_value, right_hold))
-            value = self.combiner.combined(left_value, right_value, left_hold == OWNED, right_hold == OWNED)
-        except Mismatch as mismatch:
-            raise GraphError(
-                f"{self.id} cannot combine {mismatch.args[0]} from {self.sources_of(left)} with {mismatch.args[1]} "
-                f"from {self.sources_of(right)}: {mismatch.args[2]}, or give op= a function",
-                task=self.id.sources[right.start], epoch=self.runner.number,
-            ) from None
-        except Exception as error:
-            error.add_note(f"{self.id} was combining the values of {self.sources_of(left)} and of "
-                           f"{self.sources_of(right)}.")
-            raise
-        if self.combiner.has_added_booleans:
-            self.combiner.has_added_booleans = False
-            self.warn("booleans", f"{self.id} adds NumPy booleans, so the result is True if any is, and not their "
-                      "number. To count them, put int(flag) or mask.astype(int); to ask for any, use op='max'")
-        return value
+        raise NotImplementedError
 
     cdef object own(self, object value, Hold hold):
+        """Return a value that a task may change: this one, or a copy."""
         return value if hold == OWNED else own_copy(value, self.runner.codec)
 
-    cdef str sources_of(self, Part part):
-        return tasks_as_text(self.id.sources[part.start:part.end])
-
-    cdef int deliver(self, object value, Hold hold) except -1:
+    cdef int deliver(self, object value, Hold hold, list keys) except -1:
+        """Give a result to the in ends with these keys."""
         cdef Result result = Result.__new__(Result)
-        if self.combiner is not None and self.id.op != "sum":
-            value = self.best_tuples(value)
-        result.value, result.hold, result.readers = value, hold, len(self.reader_keys)
-        for key in self.reader_keys:
+        result.value, result.hold, result.readers = value, hold, len(keys)
+        for key in keys:
             self.runner.deliver(key, self.runner.number, result)
         return 0
 
-    cdef object best_tuples(self, object value):
-        value = self.combiner.without_candidates(value)
-        disputed, self.combiner.disputed = self.combiner.disputed, None
-        if disputed is not None:
-            op = self.id.op
-            self.warn("tuples", f"{self.id} compares tuples as a whole, as Python's {op} does, and gives "
-                      f"{disputed.whole}. For {disputed.by_item}, the {op} of each item, use op={op!r}; to keep the "
-                      f"whole tuple without this warning, use op=lambda a, b: {op}(a, b)")
-        return value
+
+@cython.final
+cdef class Conversation(Relay):
+    """Runs a generator of a collective, which yields for each message that it needs (`taskgraph.tasks.pieces`).
+
+    The generator is resumed between two processors, when that message is there. A message that comes sooner waits in
+    the runner, like a value whose channel has not been composed yet.
+
+    Parameters
+    ----------
+    process : int
+        The name of this rank in `PieceRoutes`.
+    """
+
+    def __init__(self, Collective collective not None, process):
+        self.collective, self.process = collective, process
+
+    def send(self, process, tuple label, value):
+        """Send a value that stays as it is until the epoch ends."""
+        cdef GraphRunner runner = self.collective.runner
+        cdef Port port = self.collective.way(process)
+        port.send(self.key_of(self.process, label), runner.number, value, False)
+        if runner.hook is not None:
+            runner.hook("send.put", None)
+
+    cdef int begin(self, work) except -1:
+        """Run a generator. The epoch does not end on this rank before it has, since other ranks may need it."""
+        self.work, self.is_owed = work, True
+        self.collective.runner.owed += 1
+        return self.resume(None)
+
+    cdef int await_first(self, again) except -1:
+        """Run the generator that `again` returns in each epoch in which its first message comes."""
+        self.again, self.work = again, again()
+        return self.resume(None)
+
+    cdef int take(self, object value) except -1:
+        self.collective.runner.remove_relay(self.awaited)
+        if not self.is_owed:
+            self.is_owed = True
+            self.collective.runner.owed += 1
+        return self.resume(value)
+
+    cdef int resume(self, object value) except -1:
+        try:
+            sender, label = self.work.send(value)
+        except StopIteration:
+            self.work, self.is_owed = None, False
+            self.collective.runner.owed -= 1
+            return 0 if self.again is None else self.await_first(self.again)
+        self.collective.way(sender)     # opens a receive
+        self.awaited = self.key_of(sender, label)
+        return self.collective.runner.add_relay(self.awaited, self)
+
+    cdef uint64_t key_of(self, sender, tuple label) except? 0:
+        cdef uint64_t word = scrambled(<uint64_t><int64_t>sender + 1)
+        for number in label:
+            word = scrambled(word + <uint64_t><int64_t>number + 1)
+        return key_of(self.collective.key, PIECE, word)
 
 
 @cython.final
@@ -253,11 +162,7 @@ cdef class CollectiveOut(OutboundChannel):
         return 0
 
     cdef bint leaves_rank(self):
-        cdef Part part
-        for part in self.collective.parts:
-            if part.ports:
-                return True
-        return False
+        return self.collective.leaves_rank
 
     cdef bint may_keep(self, ndarray array) noexcept:
         return True

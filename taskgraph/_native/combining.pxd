@@ -5,6 +5,10 @@ from numpy cimport ndarray
 from taskgraph._native.channel cimport EpochRunner
 
 cdef bint is_dense(object value)
+cdef bint is_number(object value)
+cdef bint is_mapping(object value)
+cdef bint is_sequence(object value)
+cdef object like(object container, list leaves)
 cdef object kept(object value, EpochRunner runner, bint copy)
 cdef object read_only(object value)
 cdef object with_candidates(object value)

@@ -14,7 +14,9 @@ from collections import OrderedDict
 
 import numpy as np
 
-from taskgraph.tasks.leaves import Candidate, Mismatch, combined_leaves, described, is_boolean, is_tuple_of_scalars
+from taskgraph.tasks.leaves import (
+    Candidate, Mismatch, PackedLeaf, combined_leaves, described, is_boolean, is_tuple_of_scalars,
+)
 
 cnp.import_array()
 
@@ -27,11 +29,15 @@ cdef bint is_dense(object value):
             and (cnp.PyArray_IS_C_CONTIGUOUS(<ndarray>value) or cnp.PyArray_IS_F_CONTIGUOUS(<ndarray>value)))
 
 
-cdef inline bint is_mapping(object value):
+cdef bint is_number(object value):
+    return type(value) is float or type(value) is int or type(value) is float64
+
+
+cdef bint is_mapping(object value):
     return type(value) is dict or type(value) is OrderedDict
 
 
-cdef inline bint is_sequence(object value):
+cdef bint is_sequence(object value):
     return type(value) is list or type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields"))
 
 
@@ -50,6 +56,8 @@ cdef object kept(object value, EpochRunner runner, bint copy):
         return like(value, [kept(leaf, runner, copy) for leaf in value])
     if is_mapping(value):
         return like(value, [kept(leaf, runner, copy) for leaf in value.values()])
+    if is_number(value):
+        return value
     if copy or not is_dense(value):
         return own_copy(value, runner.codec)
     runner.lend(value)
@@ -79,10 +87,6 @@ cdef object with_candidates(object value):
     return value
 
 
-cdef inline bint is_number(object value):
-    return type(value) is float or type(value) is int or type(value) is float64
-
-
 cdef class Combiner:
     """One of the built-in operations: ``"sum"``, ``"max"`` or ``"min"``. `codec` knows the types of libraries."""
 
@@ -101,6 +105,10 @@ cdef class Combiner:
             return self.combined_arrays(<ndarray>left, <ndarray>right, owns_left, owns_right)
         if self.ufunc is add and is_number(left) and is_number(right):
             return left + right
+        if type(left) is PackedLeaf or type(right) is PackedLeaf:
+            if type(left) is not type(right) or left != right:
+                raise Mismatch(described(left), described(right))
+            return left
         if type(left) is Candidate or type(right) is Candidate:
             return self.combined_candidates(left, right)
         if is_sequence(left) or is_sequence(right):

@@ -29,6 +29,7 @@ cdef class GraphRunner(EpochRunner):
     cdef dict aliases           # (key, epoch) -> the other channels that get the array of this one
 
     cdef int add_relay(self, uint64_t key, Relay relay) except -1
+    cdef int remove_relay(self, uint64_t key) except -1
     cdef int take_arrivals(self) except -1
     cdef int choose_order(self) except -1
     cdef int run_in_order(self) except -1

@@ -79,6 +79,10 @@ cdef class GraphRunner(EpochRunner):
             self.arrivals.append((relay, self.early.pop((key, self.number))))
         return 0
 
+    cdef int remove_relay(self, uint64_t key) except -1:
+        del self.relays[key]
+        return 0
+
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         if type(value) is Aliases:
             self.aliases[key, epoch] = value

@@ -7,7 +7,9 @@ With many tasks, memory that is not in a cache takes most of the time. So what a
 
 from cpython.dict cimport PyDict_GetItemWithError
 from cpython.object cimport PyObject, PyTypeObject
+from cpython.sequence cimport PySequence_Fast_ITEMS
 from libc.stdint cimport int64_t
+from libc.string cimport memcmp
 
 from types import FunctionType, MethodType
 
@@ -15,6 +17,8 @@ from taskgraph._native.channel cimport EpochRunner, Processor
 from taskgraph._native.collective cimport CollectiveChannel
 
 from taskgraph._native.seeding import EpochGenerators
+from taskgraph.ids import Group
+from taskgraph.tasks.collective import checked_group
 from taskgraph.tasks.context import Context
 
 cdef extern from "Python.h":
@@ -24,6 +28,7 @@ cdef extern from "Python.h":
 
 cdef enum:
     MOST_ANSWERS = 16
+    MOST_GROUPS = 256
     BLOCK = 64              # so many tasks compose before they run: what an epoch reads of them fits into the L2 cache
 
 cdef enum Call:
@@ -104,7 +109,10 @@ cdef class _Repeats:
 
     def _collective(self, kind, tag, among, root, op):
         cdef PyObject* found = NULL
-        if (op is None or type(op) is str) and (among is None or type(among) is range) and type(tag) in (str, int):
+        if type(among) is list or type(among) is tuple:
+            among = group_of(kind, among, self._num_tasks)
+        if ((op is None or type(op) is str) and (among is None or type(among) is range or type(among) is Group)
+                and type(tag) in (str, int)):
             found = PyDict_GetItemWithError(self._outbound, (kind, tag, among, root if type(root) is int else None, op))
         if found is not NULL:
             return <object>found
@@ -296,6 +304,29 @@ def compose(EpochRunner runner not None, epoch, list tasks not None, list contex
         idle = idle and not context._processors
     runner.set_caller(-1)
     return changed, idle
+
+
+cdef dict groups = {}       # by the id of a list or tuple: its items, the number of tasks, and its group
+
+
+cdef object group_of(kind, among, num_tasks):
+    """Do the same as `checked_group`, without reading the ids if this very list has been checked before.
+
+    Each task of a group mostly passes the same list, so a step for each id would grow with the square of the tasks. A
+    list may have changed meanwhile. It has not if it refers to the same objects, which one `memcmp` shows.
+    """
+    cdef tuple known = groups.get(id(among))
+    cdef Py_ssize_t count = len(among)
+    if known is not None and known[1] == num_tasks and len(known[0]) == count and (
+        known[0] is among
+        or memcmp(PySequence_Fast_ITEMS(known[0]), PySequence_Fast_ITEMS(among), count * sizeof(PyObject*)) == 0
+    ):
+        return known[2]
+    group = checked_group(kind, among, num_tasks)
+    if len(groups) >= MOST_GROUPS:
+        groups.clear()
+    groups[id(among)] = tuple(among), num_tasks, group
+    return group
 
 
 cdef inline int set_compute(Processor processor, compute) except -1:

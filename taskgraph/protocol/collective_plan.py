@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from taskgraph.ids import CollectiveId, Host, Rank, TaskId
+from taskgraph.protocol.piece_plan import PiecePlan
 from taskgraph.protocol.reduction_tree import Join, Node, joins, middle_of, spread
 
 
@@ -47,11 +48,14 @@ class CollectivePlan(NamedTuple):
         For each source on this rank, the index of the part that it puts.
     readers
         The tasks of this rank that get the result. If there are any, that is the first part.
+    processes
+        The number of ranks that take part.
     """
 
     parts: Sequence[TreePart]
     leaves: Mapping[TaskId, int]
     readers: Sequence[TaskId]
+    processes: int
 
 
 def plan(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank) -> CollectivePlan:
@@ -68,7 +72,34 @@ def plan(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank,
         for index, part in enumerate(parts)
         if part.end - part.start == 1 and part.source is None
     }
-    return CollectivePlan(parts, leaves, [task for task in collective.receivers if ranks[task] == own])
+    readers = [task for task in collective.receivers if ranks[task] == own]
+    return CollectivePlan(parts, leaves, readers, len({ranks[task] for task in (*sources, *collective.receivers)}))
+
+
+class PieceRoutes(NamedTuple):
+    """The plan of a rank for the long values of a collective, and for a scatter or an exchange.
+
+    Attributes
+    ----------
+    plan
+        It names each rank by the first of its tasks in the collective.
+    process_of
+        That name, for each task of the collective.
+    """
+
+    plan: PiecePlan
+    process_of: Mapping[TaskId, int]
+
+
+def piece_routes(
+    collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank
+) -> PieceRoutes:
+    """Return the routes of a rank that runs a source or a receiver. The arguments are those of `plan`."""
+    firsts: dict[Rank, TaskId] = {}
+    tasks = sorted({*collective.sources, *collective.receivers})
+    process_of = {task: firsts.setdefault(ranks[task], task) for task in tasks}
+    hosts = {task: host_of[rank] for rank, task in firsts.items()}
+    return PieceRoutes(PiecePlan(hosts, [process_of[task] for task in collective.sources], firsts[own]), process_of)
 
 
 def _processes(

@@ -69,7 +69,7 @@ def middle_of(start: int, end: int) -> int:
     return start + (1 << (end - start - 1).bit_length() - 1)
 
 
-def by_host(processes: Sequence[int], hosts: Sequence[int]) -> dict[int, list[int]]:
+def _by_host(processes: Sequence[int], hosts: Sequence[int]) -> dict[int, list[int]]:
     """Group processes, each named by its first task, by the numbers of their hosts. Keep their order."""
     found: dict[int, list[int]] = {}
     for process in dict.fromkeys(processes):
@@ -82,7 +82,7 @@ def spread(holders: Collection[int], order: list[int], hosts: Sequence[int], own
 
     It travels to one process of each host, and then within the hosts. `order` has all processes, the holders first.
     """
-    groups = by_host(order, hosts)
+    groups = _by_host(order, hosts)
     source, to = -1, []
     for group in [near[0] for near in groups.values()], groups[hosts[own]]:
         if own not in group:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Any, Literal, Protocol, TypeAlias
 
 import numpy as np
 
-from taskgraph.errors import UsageError
-from taskgraph.ids import CollectiveId, TaskId
+from taskgraph.errors import GraphError, UsageError
+from taskgraph.ids import CollectiveId, Group, TaskId
 
 Combine: TypeAlias = Callable[[Any, Any], Any]
 Operation: TypeAlias = Literal["sum", "max", "min"] | Combine
@@ -58,15 +59,60 @@ def checked_operation(call: str, op: object) -> tuple[str, Combine | None]:
     return f"{getattr(op, '__name__', type(op).__name__)}()", op
 
 
-def checked_group(call: str, tasks: Sequence[TaskId]) -> Sequence[TaskId]:
-    """Return the ids of a group in ascending order: as a range if they have no gap, so that a group has one form."""
+def checked_task(task: Any, num_tasks: int, source: str) -> TaskId:
+    """Return a task id as an int. `source` says for an error where it was given."""
+    try:
+        number = task.__index__()
+    except AttributeError:
+        raise UsageError(f"{source}: {task!r} is not a task id") from None
+    if not 0 <= number < num_tasks:
+        raise UsageError(f"{source}: task {number} is out of range, there are tasks 0 to {num_tasks - 1}")
+    return int(number)
+
+
+def checked_group(call: str, among: object, num_tasks: int) -> Sequence[TaskId]:
+    """Return the ids of a group in ascending order: as a range if they have no gap, so that a group has one form.
+
+    All tasks of a process get the same object for the same ids, which is checked only once.
+    """
+    if not isinstance(among, Iterable):
+        raise UsageError(f"{call}: among={among!r} is no group: give a list or a range of task ids")
+    if type(among) is not range:
+        among = tuple(among.tolist() if isinstance(among, np.ndarray) and among.ndim else among)
+    try:
+        return _group_of(call, among, num_tasks)
+    except TypeError:  # an id is not hashable: without the cache, the error names it
+        return _group_of.__wrapped__(call, among, num_tasks)
+
+
+@lru_cache(1024)
+def _group_of(call: str, among: Sequence[object], num_tasks: int) -> Sequence[TaskId]:
+    tasks = [checked_task(task, num_tasks, f"{call}: among=") for task in among]
     group = sorted(set(tasks))
     if not group:
         raise UsageError(f"{call}: among= is empty: give the ids of the tasks that take part, or leave it out")
     if len(group) < len(tasks):
         twice = next(task for task in group if tasks.count(task) > 1)
         raise UsageError(f"{call}: among= has task {twice} twice: each task takes part once")
-    return range(group[0], group[-1] + 1) if group[-1] - group[0] + 1 == len(group) else tuple(group)
+    return range(group[0], group[-1] + 1) if group[-1] - group[0] + 1 == len(group) else Group(group)
+
+
+def checked_items(collective: CollectiveId, task: TaskId, value: Any) -> Any:
+    """Return what a task has put into a scatter or a reduce-scatter: a list or an array, with an item for each task."""
+    is_array = bool(getattr(value, "shape", ())) and not hasattr(value, "keys") and hasattr(value, "__getitem__")
+    if not is_array and not isinstance(value, list | tuple):
+        given = f"a {type(value).__name__}"
+    elif (length := value.shape[0] if is_array else len(value)) != len(collective.group):
+        given = f"{length} {'rows' if is_array else 'items'}"
+    else:
+        return value if is_array else list(value)
+    count = len(collective.group)
+    raise GraphError(
+        f"task {task} put {given} into {collective}: put a list with one item for each of its {count} tasks, or an "
+        f"array with {count} rows. To divide a longer array, put np.array_split(array, {count})",
+        task=task,
+        channel=collective,
+    )
 
 
 def end_of(channel: Any, side: Literal["ins", "outs"], task: TaskId) -> Any:

@@ -8,10 +8,17 @@ from typing import Any, Protocol, overload
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group, Tag, TaskId
 from taskgraph.protocol.graph import Ends, TaskGraph
 from taskgraph.tasks.channel import InboundChannel, OutboundChannel, checked_tag
-from taskgraph.tasks.collective import CollectiveChannel, Operation, checked_group, checked_operation, end_of
+from taskgraph.tasks.collective import (
+    CollectiveChannel,
+    Operation,
+    checked_group,
+    checked_operation,
+    checked_task,
+    end_of,
+)
 from taskgraph.tasks.linkage import Linkage, Static
 from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of
 from taskgraph.tasks.task_messenger import TaskMessenger
@@ -20,6 +27,7 @@ _ROOM = 128
 """A context remembers at least so many channel ends and processors."""
 _COMPOSITIONS = 32
 """It has room for so many compositions of the size of the largest."""
+_WITH_ROOT = ("reduce", "broadcast", "gather", "scatter")
 
 
 class EndMaker(Protocol):
@@ -188,6 +196,31 @@ class Context:
         """Return a collective like `allgather`, whose list only `root` gets. That need not be `among` the others."""
         return self._collective("gather", tag, among, root, None)
 
+    def scatter(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective into which `root` puts an item for each task `among`, and from which each gets its own.
+
+        The root puts a list with the items in the order of the task ids, or an array with a row for each task.
+        """
+        return self._collective("scatter", tag, among, root, None)
+
+    def reduce_scatter(
+        self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None
+    ) -> CollectiveChannel:
+        """Return a collective into which each task puts an item for each, and gets the combination of those for it.
+
+        Each task puts a list or an array, as the root of a `scatter` does. The items are combined as in `allreduce`,
+        with the same bits. A function in `op` gets two items.
+        """
+        return self._collective("reduce_scatter", tag, among, None, op)
+
+    def exchange(self, tag: Tag, *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+        """Return a collective into which each task puts ``{receiver: value}``, and gets ``{sender: value}``.
+
+        A receiver need not know its senders, which may differ in each epoch. The dict that it gets is sorted by sender.
+        A task with nothing to send puts an empty dict. The cost follows the values, and not the pairs of tasks.
+        """
+        return self._collective("exchange", tag, among, None, None)
+
     def compose(
         self,
         processor: Compute | HasCompute,
@@ -328,13 +361,7 @@ class Context:
         return ids
 
     def _task_id(self, task: Any, source: str) -> TaskId:
-        try:
-            number = task.__index__()
-        except AttributeError:
-            raise UsageError(f"{source}: {task!r} is not a task id") from None
-        if not 0 <= number < self._num_tasks:
-            raise UsageError(f"{source}: task {number} is out of range, there are tasks 0 to {self._num_tasks - 1}")
-        return int(number)
+        return checked_task(task, self._num_tasks, source)
 
     def _make(self, known: dict[Any, Any], call: str, task: Any, tag: Tag) -> Any:
         """Return the channel end for a task, or a tuple of ends for several tasks. Each is created only once."""
@@ -352,11 +379,9 @@ class Context:
 
     def _collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
         """Return the ends of a collective. Each is created only once."""
-        name, function = (op, None) if type(op) is str or not kind.endswith("reduce") else checked_operation(kind, op)
-        if among is not None and type(among) is not range:
-            if not isinstance(among, Iterable):
-                raise UsageError(f"{kind}: among={among!r} is no group: give a list or a range of task ids")
-            among = tuple(among)
+        name, function = (op, None) if type(op) is str or "reduce" not in kind else checked_operation(kind, op)
+        if among is not None and type(among) not in (range, Group):
+            among = checked_group(kind, among, self._num_tasks)
         key = kind, tag, among, root, op if op is max or op is min else name
         try:
             known: CollectiveChannel | None = self._outbound.get(key)
@@ -369,11 +394,11 @@ class Context:
         return known
 
     def _make_collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
-        group: Sequence[TaskId] = range(self._num_tasks)
-        if among is not None:
-            group = checked_group(kind, [self._task_id(task, f"{kind}: among=") for task in among])
-        root = None if kind.startswith("all") else self._task_id(root, f"{kind}: root=")
-        name = checked_operation(kind, op)[0] if kind.endswith("reduce") else ""
+        group = range(self._num_tasks) if among is None else among
+        if type(among) is range:
+            group = checked_group(kind, among, self._num_tasks)
+        root = self._task_id(root, f"{kind}: root=") if kind in _WITH_ROOT else None
+        name = checked_operation(kind, op)[0] if "reduce" in kind else ""
         collective = CollectiveId(kind, checked_tag(tag), group, root, name)
         key = collective, op is max or op is min, None
         if key not in self._outbound:  # other arguments may have named it

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -38,6 +38,22 @@ class Candidate:
 
     whole: tuple[Any, ...]
     by_item: tuple[Any, ...] | None
+
+
+class PackedLeaf(NamedTuple):
+    """Stands for an array that is combined in pieces, together with the others of its kind.
+
+    Attributes
+    ----------
+    kind
+        The dtype of a NumPy array, or an object of an adapter such as `taskgraph.graph.adapters.torch.TensorKind`.
+    order
+        Its axes in memory, from the slowest to the fastest.
+    """
+
+    kind: Any
+    shape: tuple[int, ...]
+    order: tuple[int, ...]
 
 
 def is_tuple_of_scalars(value: object) -> bool:

@@ -166,6 +166,20 @@ def test_a_value_may_change_once_it_is_put(ranks):
     assert got == [{6}] * 4
 
 
+def test_tasks_share_a_group_that_is_given_as_a_list_and_notice_a_change_of_it():
+    members, groups = [0, 2, 3], []
+
+    def compose(ctx, epoch):
+        if ctx.task_id == 0 and epoch == 1:
+            members[1] = 1
+        groups.append(ctx.allreduce("x", among=members if ctx.task_id else np.array(members)).id.group)
+        ctx.compose(lambda ins, outs: None)
+
+    assert run(*[compose] * 4, epochs=2) == 0
+    assert groups == [(0, 2, 3)] * 4 + [(0, 1, 3)] * 4
+    assert len(set(map(id, groups))) == 2
+
+
 def summing(value=1, *, puts=True, gets=True, **how):
     def compose(ctx, epoch):
         total = ctx.allreduce("x", **how)
@@ -214,6 +228,7 @@ def test_arrays_of_other_shapes_are_not_broadcast():
         (summing(among=[0, 5]), "task 5 is out of range"),
         (summing(among=[1]), "task 0 composed .* among its outs, but only task 1 gives a value"),
         (lambda ctx, epoch: ctx.compose(print, ctx.reduce("x", root=1)), "only task 1 gets the result"),
+        (summing(among=[[0]]), r"\[0\] is not a task id"),
         (lambda ctx, epoch: ctx.broadcast(["x"]), "a channel's tag is"),
     ],
 )

@@ -146,7 +146,7 @@ def reduce(member, items, root):
 
 
 def broadcast(member, root):
-    memory = np.full(pieces.PIECE_BYTES + 1, member.rank, np.uint8)
+    memory = np.full(1001, member.rank, np.uint8)
     pieces.broadcast(member, 0, memory, root, member.tree)
     return memory.min(), memory.max()
 
@@ -162,7 +162,7 @@ def test_pieces_reach_their_places_and_are_combined_in_the_order_of_the_tree_whe
         assert tasks.run(allreduce, 17) == [expected] * size
         assert list(tasks.run(reduce, 17, root)[root]) == expected
         assert tasks.run(broadcast, root) == [(root, root)] * size
-        assert tasks.crossing == (len(set(tasks.hosts)) - 1) * (pieces.PIECE_BYTES + 1), "it reaches each host once"
+        assert tasks.crossing == (len(set(tasks.hosts)) - 1) * 1001, "it reaches each host once"
 
 
 @pytest.mark.parametrize("processes", [1, 2, 4])

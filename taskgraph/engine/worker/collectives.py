@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from weakref import WeakValueDictionary
 
 from taskgraph._native.channel import Port
 from taskgraph._native.collective import Collective, CollectiveChannel
+from taskgraph._native.exchange import Exchange
 from taskgraph._native.graph_runner import GraphRunner
+from taskgraph._native.tree_collective import TreeCollective
 from taskgraph.ids import CollectiveId, Rank, TaskId
-from taskgraph.protocol.collective_plan import CollectivePlan, plan
+from taskgraph.protocol.collective_plan import piece_routes, plan
 from taskgraph.protocol.decision import Decision
 
 _PLANS = 256
@@ -31,9 +33,11 @@ class Collectives:
 
     def adopt(self, decision: Decision, way: Callable[[TaskId], Port | None]) -> None:
         """Enter a generation. `way` returns the connection to a task, or None for a task of this rank."""
-        self._decision, self._way = decision, way
+        self._way = way
         self._running: WeakValueDictionary[CollectiveId, Collective] = WeakValueDictionary()
-        self._plan = lru_cache(_PLANS)(self._make_plan)
+        ranks, host_of, own = [replicas[0] for replicas in decision.layout.replicas], decision.host_of, self._rank
+        self._plan = lru_cache(_PLANS)(partial(plan, ranks=ranks, host_of=host_of, own=own))
+        self._routes = lru_cache(_PLANS)(partial(piece_routes, ranks=ranks, host_of=host_of, own=own))
 
     def channel(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
         """Return the ends that a task has of a collective. They outlive layouts."""
@@ -42,11 +46,12 @@ class Collectives:
     def _find(self, collective: CollectiveId) -> Collective:
         found = self._running.get(collective)
         if found is None:
-            work = self._plan(collective._replace(tag=""))
-            found = Collective(self._runner, collective, _key_of(collective), work, self._way, self._warn)
-            self._running[collective] = found
+            found = self._running[collective] = self._make(collective)
         return found
 
-    def _make_plan(self, collective: CollectiveId) -> CollectivePlan:
-        ranks = [replicas[0] for replicas in self._decision.layout.replicas]
-        return plan(collective, ranks, self._decision.host_of, self._rank)
+    def _make(self, collective: CollectiveId) -> Collective:
+        key, untagged = _key_of(collective), collective._replace(tag="")
+        if collective.kind in ("exchange", "scatter"):
+            return Exchange(self._runner, collective, key, self._way, self._routes(untagged))
+        routes = partial(self._routes, untagged)
+        return TreeCollective(self._runner, collective, key, self._way, self._plan(untagged), routes, self._warn)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -40,6 +40,50 @@ def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
     device = (left if isinstance(left, torch.Tensor) else right).device
     left, right = (one if isinstance(one, torch.Tensor) else torch.tensor(one, device=device) for one in (left, right))
     return getattr(left, ufunc.__name__)(right)
+
+
+class TensorKind(NamedTuple):
+    """Tensors of one dtype, while they are summed in pieces (`taskgraph._native.packing`).
+
+    NumPy lacks some dtypes of PyTorch, such as bfloat16. So the pieces are arrays of integers of the same size.
+    """
+
+    tensor_dtype: Any
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The dtype of the pieces."""
+        return np.dtype(f"i{self.tensor_dtype.itemsize}")
+
+    def flat(self, tensor: Any) -> NDArray[Any]:
+        """Return the memory of a tensor as a piece."""
+        data: NDArray[np.uint8] = reduce(tensor)[1][0]
+        return data.view(self.dtype)
+
+    def add(self, left: NDArray[Any], right: NDArray[Any], out: NDArray[Any] | None) -> NDArray[Any]:
+        """Return the sum of two pieces."""
+        out = np.empty_like(left) if out is None else out
+        first, second, total = (torch.from_numpy(piece).view(self.tensor_dtype) for piece in (left, right, out))
+        torch.add(first, second, out=total)
+        return out
+
+    def rebuild(self, flat: NDArray[Any], shape: tuple[int, ...], order: tuple[int, ...]) -> Any:
+        """Return a tensor of some shape, whose axes lie in `flat` in the given order."""
+        dense_shape = tuple(shape[axis] for axis in order)
+        return _rebuild(flat.view(np.uint8), self.tensor_dtype, dense_shape, list(order), "cpu", False, False)
+
+
+def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorKind, tuple[int, ...]] | None:
+    """Return the kind of a tensor and the order of its axes, or None if pieces might give other bits than the whole.
+
+    The maximum of 0.0 and -0.0 depends on whether an item is in the vectorized part of a loop, and the sum of a GPU
+    has other NaNs than that of the host.
+    """
+    if ufunc is not np.add or type(tensor) is not torch.Tensor or not _is_plain(tensor) or tensor.requires_grad:
+        return None
+    if tensor.device.type != "cpu" or tensor.is_complex() or tensor.dtype is torch.bool or not tensor.numel():
+        return None
+    return TensorKind(tensor.dtype), tuple(_order_in_memory(tensor))
 
 
 def _is_plain(tensor: Any) -> bool:

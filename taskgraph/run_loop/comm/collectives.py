@@ -16,17 +16,15 @@ import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
-import numpy as np
-
 from taskgraph._native.comm import Placeholder
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.reduction_tree import Node, joins, middle_of
 from taskgraph.run_loop.comm.operations import Combine
+from taskgraph.tasks.pieces import is_short
 
 FEW = 8
-"""Up to this number of tasks, `gather`, `scatter` and `alltoall` send each value straight to its receiver."""
-SHORT_BYTES = 512
-"""With more tasks, values up to this size travel together, over other tasks."""
+"""Up to this number of tasks, `gather`, `scatter` and `alltoall` send each value straight to its receiver. With more,
+short values travel together, over other tasks."""
 
 
 class RankTree(NamedTuple):
@@ -233,7 +231,7 @@ class Collective:
 
     def _if_short(self, value: Any) -> Any:
         """Return a value if it travels over other tasks, or else a placeholder."""
-        return value if self._size > FEW and _is_short(value) else _LONG
+        return value if self._size > FEW and is_short(value) else _LONG
 
     def _send_long(self, parts: Sequence[Any]) -> None:
         """Send the parts that do not travel over other tasks. Each task begins with another receiver."""
@@ -271,18 +269,6 @@ class Collective:
 
 
 _LONG = Placeholder()
-
-
-def _is_short(value: Any, levels: int = 2) -> bool:
-    """Return True if a glance shows that a value is small."""
-    if type(value) in (list, tuple, dict):
-        items = value.items() if type(value) is dict else value
-        return levels > 0 and len(value) <= 8 and all(_is_short(item, levels - 1) for item in items)
-    if type(value) is np.ndarray:
-        return value.nbytes <= SHORT_BYTES and not value.dtype.hasobject
-    if type(value) in (str, bytes):
-        return len(value) <= SHORT_BYTES
-    return value is None or isinstance(value, int | float | complex | np.number)
 
 
 KINDS = (

@@ -1,0 +1,24 @@
+from collections.abc import Callable
+from typing import final
+
+from taskgraph._native.channel import Port
+from taskgraph._native.collective import Collective
+from taskgraph._native.graph_runner import GraphRunner, Relay
+from taskgraph.ids import CollectiveId, TaskId
+from taskgraph.protocol.collective_plan import CollectivePlan, PieceRoutes
+
+@final
+class Part(Relay): ...
+
+@final
+class TreeCollective(Collective):
+    def __init__(
+        self,
+        runner: GraphRunner,
+        id: CollectiveId,
+        key: int,
+        way: Callable[[TaskId], Port | None],
+        plan: CollectivePlan,
+        routes: Callable[[], PieceRoutes] | None,
+        warn: Callable[[str, str], None],
+    ) -> None: ...
