@@ -27,6 +27,7 @@ Placement = Literal["buddy", "dedicated", "steps"]
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
 Resuming = Literal["auto", "never", "require", "changed", "keep", "idempotent"]
+ResultPlace = Literal["all", "main"]
 ArrayUse = Literal["sweep", "chain"]
 Inputs: TypeAlias = tuple[tuple[str, str], ...]
 """What the results of a driver depend on: the path of each entry, and a text that is the same for equal values."""
@@ -40,6 +41,7 @@ _CHOICES = {
     "waiting": Waiting,
     "resume": Resuming,
     "array": ArrayUse,
+    "results": ResultPlace,
 }
 _SWITCHES = ("rehearse", "list_state", "watch", "strict", "random_streams", "waiter", "balance", "other_ranks")
 _LONGEST_PATH = 4096
@@ -125,7 +127,7 @@ class Config:
     """1: a graph measures its tasks, and moves them to other ranks when that pays."""
     protect_every: int | Literal["auto"] | None = None
     """Number of epochs between two snapshots of the protected state, at least 1; ``"auto"``: they take 1 % of the time,
-    and a small state is saved in each epoch; None: like ``"auto"``, but 1 if a task overrides ``committed``."""
+    and small arrays are saved in each epoch; None: like ``"auto"``, but 1 if a task overrides ``committed``."""
     max_lost_s: float | None = None
     """The most work that a failure may cost, in seconds, 0.1 to 1e9; None: snapshots take 1 % of the time, however
     rare that makes them."""
@@ -171,6 +173,8 @@ class Config:
     random_streams: int = 0
     """1: a graph seeds the global generators of random numbers before each call of a task, from `seed`, the task, the
     epoch and the processor."""
+    results: ResultPlace = "all"
+    """Which processes get the results of a graph: ``"all"``, or only the ``"main"`` one."""
     strict: int = 0
     """1: a graph or a job with `taskgraph.steps` ends with an error as soon as it is not protected. A graph also does
     not resume with another command line."""

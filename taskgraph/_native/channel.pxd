@@ -7,10 +7,12 @@ from numpy cimport ndarray
 cdef class Port:
     """A connection to one other rank. The transport implements it."""
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1
+    cdef int send_soon(self, uint64_t channel, uint64_t epoch, object value, bint copy, bint holds_first) except -1
 
 cdef class Pump:
     """Receives messages from other ranks, and sends messages that are not values. The transport implements it."""
-    cdef readonly int64_t copying_ns    # time spent on the copies of snapshots that other ranks have sent
+    cdef int64_t held_since_ns  # when the oldest value was put that waits for `flush`; 0: none does
+    cdef int flush(self) except -1
     cpdef int pump(self) except -1
     cpdef int poll(self) except -1
     cpdef int drain(self) except -1
@@ -71,6 +73,7 @@ cdef class Processor:
     cdef readonly int index
     cdef int missing            # the in channels from this index on have their values
     cdef Py_ssize_t task_index  # position of the task on this rank
+    cdef int far_outs           # the number of its out channels that lead to other ranks
     cdef bint is_routed         # the ports of its out channels are set
     cdef uint64_t balance       # the keys of its in channels minus those of its out channels
     cdef uint64_t fingerprint   # a hash of its index and its channels

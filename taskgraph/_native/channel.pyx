@@ -89,8 +89,24 @@ cdef class Port:
         """Send a value to the other rank."""
         raise NotImplementedError
 
+    cdef int send_soon(self, uint64_t channel, uint64_t epoch, object value, bint copy, bint holds_first) except -1:
+        """Send a value, or hold a short one until `Pump.flush`, so that it shares a message with later ones.
+
+        Unless `holds_first` is true, the first value since the last flush leaves at once.
+        """
+        return self.send(channel, epoch, value, copy)
+
 
 cdef class Pump:
+    @property
+    def copying_ns(self):
+        """How long it has taken to receive the copies of snapshots, and to handle them."""
+        return 0
+
+    cdef int flush(self) except -1:
+        """Send the values that `Port.send_soon` has held. Each wait does so too."""
+        return 0
+
     cpdef int pump(self) except -1:
         """Wait until at least one message was received and delivered. Return the number of messages."""
         raise NotImplementedError
@@ -631,6 +647,11 @@ cdef class EpochRunner:
     def accept(self, uint64_t key, int64_t epoch, object value):
         """Deliver a value that a transport written in Python has received. A duplicate is dropped."""
         self.deliver(key, epoch, value)
+
+    @property
+    def is_finished(self):
+        """Whether this rank has done all of its work of the epoch."""
+        return self.finished == self.count and not self.owed
 
     def awaited(self):
         """Return the in channels whose values are missing, for the next processor of each task."""

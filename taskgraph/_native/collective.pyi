@@ -1,13 +1,18 @@
 from collections.abc import Callable
 from typing import Any, final
 
+from typing_extensions import disjoint_base
+
 from taskgraph._native.channel import InboundChannel, OutboundChannel, Port
 from taskgraph._native.graph_runner import GraphRunner, Relay
 from taskgraph.ids import CollectiveId, TaskId
 
+__pyx_capi__: dict[str, object]
+
 @final
 class Result: ...
 
+@disjoint_base
 class Collective:
     def __init__(
         self, runner: GraphRunner, id: CollectiveId, key: int, way: Callable[[TaskId], Port | None]

@@ -1,7 +1,11 @@
 import numpy as np
+from typing_extensions import disjoint_base
 
 from taskgraph.tasks.codec import Codec
 
+__pyx_capi__: dict[str, object]
+
+@disjoint_base
 class Combiner:
     @property
     def ufunc(self) -> np.ufunc: ...

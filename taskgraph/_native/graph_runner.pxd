@@ -14,6 +14,10 @@ cdef class GraphRunner(EpochRunner):
     cdef object relays          # key -> Relay, weakly: a collective lives as long as a task remembers it
     cdef bint has_relays
     cdef object arrivals        # (relay, value), to be taken between two processors
+    cdef int64_t deliveries     # the number of values that have arrived, in all epochs
+    # short values that share a message
+    cdef int64_t far_outs       # the number of out channels to other ranks, in all graphs of this generation
+    cdef int far_puts           # the number of puts of the running processor into such
     # the order of work
     cdef bint is_coarse         # the processors of the last epoch were long enough for their order to matter
     cdef bint is_composed       # all tasks have composed this epoch
@@ -36,5 +40,6 @@ cdef class GraphRunner(EpochRunner):
     cdef int offer(self, Py_ssize_t position) except -1
     cdef void enter_transport(self) noexcept
     cdef int leave_transport(self) except -1
+    cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1
     cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1
     cdef int send_fanned(self) except -1

@@ -4,6 +4,7 @@
   run task by task, since any other order would cost more than it saves.
 - While a processor computes, the transport may move large values in a thread of its own.
 - An array that a processor puts for several tasks of one rank travels there once.
+- Short values for one rank share a message, as far as that does not keep the receiver waiting for a long processor.
 - The parts of collectives are handed to their relays between two processors, and never within a wait of the transport.
 """
 
@@ -27,6 +28,7 @@ cdef enum:
     COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
     MOST_ORDERED = 4096     # more processors run task by task
     MOST_ORDERS = 64        # for so many graphs the order is remembered
+    MOST_HELD_NS = 100000   # short processors hold their values for so long, at most
     MOST_ALIASES = 256      # so many keys fit into an eager message, which no payload overtakes
 
 
@@ -67,8 +69,14 @@ cdef class GraphRunner(EpochRunner):
         """Drop all values and processors, and all that depends on where tasks run."""
         EpochRunner.close(self)
         self.relays, self.has_relays, self.fanned, self.busy_ns = WeakValueDictionary(), False, None, 0
+        self.far_outs = 0
         for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases):
             pending.clear()
+
+    @property
+    def activity(self):
+        """A number that grows within an epoch whenever a processor has run or a value has arrived."""
+        return self.finished + self.deliveries
 
     # ---- values that arrive ----
 
@@ -84,6 +92,7 @@ cdef class GraphRunner(EpochRunner):
         return 0
 
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
+        self.deliveries += 1
         if type(value) is Aliases:
             self.aliases[key, epoch] = value
             return 0
@@ -167,12 +176,16 @@ cdef class GraphRunner(EpochRunner):
     # ---- transfers during a processor ----
 
     cdef int fire(self, Processor processor) except -1:
-        self.fan_puts = 0
+        self.fan_puts = self.far_puts = 0
         self.leave_transport()
         try:
-            return EpochRunner.fire(self, processor)
+            EpochRunner.fire(self, processor)
         finally:
             self.enter_transport()
+        if self.transport is not None and self.transport.held_since_ns:
+            if self.is_coarse or now_ns() - self.transport.held_since_ns > MOST_HELD_NS:
+                self.transport.flush()
+        return 0
 
     cdef void enter_transport(self) noexcept:
         if self.transport is not None:
@@ -185,10 +198,26 @@ cdef class GraphRunner(EpochRunner):
         self.enter_transport()
         try:
             if outbound.siblings:
-                return self.fan_out(outbound, value, copy)
-            return EpochRunner.send(self, outbound, value, copy)
+                self.fan_out(outbound, value, copy)
+            else:
+                self.send_soon(outbound, value, copy)
+            self.far_puts += 1
+            if self.is_coarse and self.far_puts == outbound.processor.far_outs:     # it may go on computing for long
+                self.transport.flush()
         finally:
             self.leave_transport()
+        return 0
+
+    cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1:
+        """Send a value, together with later ones if it is short.
+
+        A long processor may compute between two puts, so its first value for each rank leaves at once. So does the
+        value of a rank that has no other channel to wait for.
+        """
+        outbound.port.send_soon(outbound.key, self.number, value, copy, not self.is_coarse and self.far_outs > 1)
+        if self.hook is not None:
+            self.hook("send.put", None)
+        return 0
 
     # ---- one array for several channels ----
 
@@ -197,6 +226,10 @@ cdef class GraphRunner(EpochRunner):
         cdef OutboundChannel outbound
         cdef list siblings = []
         EpochRunner.prepare(self, processor, way)
+        processor.far_outs = 0
+        for outbound in processor.outs:
+            processor.far_outs += outbound.port is not None
+        self.far_outs += processor.far_outs
         if len(processor.outs) > 1:
             ways = [(outbound.port, outbound.tag) for outbound in processor.outs]
             counts = Counter(ways)
@@ -210,7 +243,7 @@ cdef class GraphRunner(EpochRunner):
     cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1:
         """Hold a large array back as long as further channels get the same content."""
         if not is_dense(value) or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES:
-            EpochRunner.send(self, outbound, value, copy)
+            self.send_soon(outbound, value, copy)
         else:
             if self.fanned is None or not are_equal(self.fanned, <ndarray>value):
                 self.send_fanned()

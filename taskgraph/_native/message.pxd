@@ -15,6 +15,8 @@ cdef enum Kind:
     OBJECT = 2              # frames of a pickled object
     CONTROL = 3             # bytes from the worker of one rank to that of another
     COPY = 4                # frames of a copy of a snapshot
+    BATCH = 5               # several messages with short values, each at a multiple of 8 bytes
+    BULK = 6                # frames from the worker of one rank to that of another
 
 cdef enum Flag:
     INLINE = 1              # the payload is in the same message
@@ -24,6 +26,7 @@ cdef enum Flag:
     PIECEMEAL = 16          # the payload is sent in smaller pieces, each as soon as it is copied
     NUMBER = 32             # a Python float or int, sent as an array without dimensions
     SCALAR = 64             # with NUMBER: a number of NumPy, such as the result of `array.sum()`
+    STREAMED = 128          # the payload of a copy travels as a `Stream`
 
 cdef struct Header:
     uint64_t channel        # key of the channel, or the topic of a control message

@@ -222,7 +222,7 @@ cdef int check(const Header* header, size_t received) except -1:
     cdef uint32_t i
     if received < sizeof(Header):
         raise ValueError(f"a message of {received} bytes has no header")
-    if header.kind not in (ARRAY, OBJECT, CONTROL, COPY) or header.ndim > MAX_NDIM or header.frames > MAX_FRAMES:
+    if header.kind not in (ARRAY, OBJECT, CONTROL, COPY, BULK) or header.ndim > MAX_NDIM or header.frames > MAX_FRAMES:
         raise ValueError("a header has an invalid kind, number of dimensions or number of frames")
     if (header.frames == 0) != (header.kind == ARRAY) or (header.kind == CONTROL and header.frames != 1):
         raise ValueError("a header has a number of frames that does not match its kind")
@@ -232,6 +232,8 @@ cdef int check(const Header* header, size_t received) except -1:
         raise ValueError("the size of a message differs from its header")
     if not header.flags & INLINE and (header.nbytes <= head_bytes(header) or header.kind == CONTROL):
         raise ValueError("a header announces a separate payload, but has to include it")
+    if header.flags & STREAMED and (header.kind != COPY or header.flags & INLINE):
+        raise ValueError("a header announces a stream, but is not that of a long copy")
     for i in range(header.ndim):
         if shape[i] < 0:
             raise ValueError("a header has a negative size")

@@ -3,7 +3,8 @@
 A message is one eager send of header and payload, or, above `EAGER_BYTES`, a header followed by the payload. A payload
 of up to `PIECEWISE_BYTES` is sent in eager pieces: above 4016 bytes Open MPI starts with a handshake, which takes 2 us,
 and a piece takes 0.6 us. A longer payload is copied and sent piece by piece: the receiver gets one piece while the next
-one is copied.
+one is copied. Short values for one rank may share a message (`Peer.send_soon`), and a long copy of a snapshot may
+travel in pieces that other messages pass (`streams`).
 
 MPI keeps the order of messages between two ranks, so a payload needs no id: the receiver posts the receive for it after
 it has read the header. For each peer one receive for headers is always open when this rank polls. The header contains
@@ -30,7 +31,7 @@ from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.ref cimport Py_DECREF
 from libc.stdint cimport int64_t, uint32_t, uint64_t, uintptr_t
 from libc.stdlib cimport calloc, free, malloc
-from libc.string cimport memcpy
+from libc.string cimport memcpy, memmove, memset
 cimport numpy as cnp
 from numpy cimport ndarray
 from posix.time cimport nanosleep, timespec
@@ -39,9 +40,9 @@ from taskgraph._native.channel cimport EpochRunner, Port, Pump
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.committer cimport Committer
 from taskgraph._native.message cimport (
-    ARRAY, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL,
-    PIECEWISE_BYTES, REUSED_BYTES, SCALAR, check, copied, describe, empty, empty_bytes, fits, head_bytes, Header,
-    is_plain, Kind, lead_bytes,
+    ARRAY, BATCH, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT,
+    PIECEMEAL, PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, copied, describe, empty, empty_bytes, fits,
+    head_bytes, Header, is_plain, Kind, lead_bytes,
 )
 from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel, MPI_Comm,
@@ -50,6 +51,7 @@ from taskgraph._native.mpih cimport (
 )
 from taskgraph._native.progress cimport Progress
 from taskgraph._native.requests cimport Arriving, Receives, Sends
+from taskgraph._native.streams cimport STREAMED_BYTES, Streams
 
 from collections import deque
 
@@ -71,6 +73,7 @@ cdef enum:
     MESSAGE = 0                 # MPI tags
     PAYLOAD = 1
     UNUSED = 2
+    PIECE = 3
 
 cdef enum:
     CHUNK = 1 << 30         # bytes of one payload message: an MPI count is an int
@@ -80,6 +83,7 @@ cdef enum:
     REAPED_BYTES = 1 << 19  # before a copy of this size, completed sends are removed: their memory may be in the cache
     PROBED = 4              # how many ranks without an open receive a wait probes after each poll
     AT_ONCE = 256           # size of the longest message that Open MPI sends completely within MPI_Isend
+    MOST_HELD = 1024        # size of the longest message that waits for others
 
 cdef enum:
     FRAGMENTS = 512             # of Open MPI, for the messages of one rank to all others of its machine
@@ -102,6 +106,7 @@ cdef enum Outcome:          # result of a wait, unless it is the index of a comp
     FAILED = -5
     FAILED_SEND = -6
     STRANGER = -7               # a message of a rank without an open receive
+    STREAM_DONE = -8
 
 cdef struct Traffic:            # with one other rank, since the start: numbers of MPI messages
     uint64_t sent
@@ -109,6 +114,10 @@ cdef struct Traffic:            # with one other rank, since the start: numbers 
     uint64_t received
     uint64_t reported           # of those, how many were reported to it
     bint is_gone                # it has died according to MPI
+    char* batch                 # an eager buffer with the values that are held for it; NULL: there never were any
+    size_t batch_bytes          # their end in that buffer; 0: there are none
+    int batch_count
+    uint64_t flushes            # `MpiTransport.flushes` when its last value was put
 
 
 cdef class Peer(Port):
@@ -131,6 +140,17 @@ cdef class Peer(Port):
                 return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_INT64, 0, integer,
                                                   type(value) is int)
         return self.transport.send_frames(self.rank, OBJECT, channel, epoch, self.transport.codec.encode(value))
+
+    cdef int send_soon(self, uint64_t channel, uint64_t epoch, object value, bint copy, bint holds_first) except -1:
+        cdef Traffic* traffic = &self.transport.traffic[self.rank]
+        if self.transport.on_the_way(self.rank) >= self.transport.window:
+            self.transport.wait_for_receipt(self.rank)
+        self.transport.may_hold = holds_first or traffic.flushes == self.transport.flushes
+        traffic.flushes = self.transport.flushes
+        try:
+            return self.send(channel, epoch, value, copy)
+        finally:
+            self.transport.may_hold = False
 
 
 cdef class MpiTransport(Pump):
@@ -167,13 +187,19 @@ cdef class MpiTransport(Pump):
     cdef Committer committer    # gets control messages and copies first; may be None
     cdef dict peers
     cdef Traffic* traffic       # by rank
-    cdef int rank
+    cdef int rank, ranks
     cdef int64_t window         # a sender waits if so many messages are on the way to a rank
     cdef int64_t lost           # messages that were on the way to ranks that have died
     # sends
     cdef Sends sends
     cdef char* scratch          # buffer for the next message
     cdef Progress progress
+    cdef bint may_hold          # the message that is being sent may wait for others
+    cdef list holding           # the ranks for which values are held
+    cdef uint64_t flushes
+    cdef Streams streams
+    cdef public bint streams_copies
+    cdef int64_t storing_ns     # time spent on copies that other ranks have sent, apart from that of `streams`
     # waits
     cdef int64_t[::1] word_view
     cdef volatile int64_t* word
@@ -196,7 +222,9 @@ cdef class MpiTransport(Pump):
         self.sends = Sends()
         self.scratch = self.sends.eager_buffer()
         self.receives = Receives()
-        self.closed = -1
+        self.streams = Streams()
+        self.holding = []
+        self.closed, self.flushes = -1, 1
 
     def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
                  double spin_s, double doze_s, double idle_s=0.02):
@@ -207,8 +235,9 @@ cdef class MpiTransport(Pump):
         self.traffic = <Traffic*>calloc(ranks, sizeof(Traffic))
         if self.traffic == NULL:
             raise MemoryError
-        self.window = FRAGMENTS // 4
-        self.progress = Progress(self.sends, self.receives)
+        self.ranks, self.window = ranks, FRAGMENTS // 4
+        self.streams.comm, self.streams.tag = self.comm, PIECE
+        self.progress = Progress(self.sends, self.receives, self.streams)
         self.epoch, self.codec, self.handlers = epoch, codec, handlers
         self.word_view = word
         self.word = &word[0]
@@ -221,9 +250,27 @@ cdef class MpiTransport(Pump):
         epoch.attach(self)
 
     def __dealloc__(self):
+        cdef int rank
+        for rank in range(self.ranks):
+            free(self.traffic[rank].batch)
         free(self.scratch)
         free(self.strangers)
         free(self.traffic)
+
+    @property
+    def copying_ns(self):
+        """How long it has taken to receive the copies of snapshots, and to handle them."""
+        return self.storing_ns + self.streams.receiving_ns()
+
+    @property
+    def moves_in_background(self):
+        """Whether transfers go on while a processor of a graph computes."""
+        return self.progress.is_possible
+
+    @property
+    def is_receiving(self):
+        """Whether a long value is on its way to this rank."""
+        return self.receives.payloads > 0
 
     def peer(self, int rank):
         """Return the connection to `rank`. The first call opens the receive for messages from it."""
@@ -288,19 +335,10 @@ cdef class MpiTransport(Pump):
         To keep this order, long ones are sent in several eager messages: a separate payload could complete after the
         next message.
         """
-        return self.send_pieces(peer, topic, epoch, data, False)
-
-    def send_bulk(self, int peer, uint64_t topic, bytes data not None):
-        """Send a control message of any length. This waits for the receiver, and receives messages meanwhile."""
-        self.send_pieces(peer, topic, 0, data, True)
-
-    cdef int send_pieces(self, int peer, uint64_t topic, uint64_t epoch, bytes data, bint may_wait) except -1:
         cdef Header* header
         cdef const char* memory = data
         cdef size_t at = 0, size = len(data), room = EAGER_BYTES - sizeof(Header) - 8, part = min(size, room)
         while True:
-            if may_wait and self.on_the_way(peer) >= self.window:
-                self.wait_for_receipt(peer)
             header = self.start_header(topic, epoch)
             header.kind = CONTROL
             header.dtype = header.ndim = 0
@@ -315,6 +353,15 @@ cdef class MpiTransport(Pump):
             if at == size:
                 return 0
             part = min(size - at, room)
+
+    def send_bulk(self, int peer, uint64_t topic, list frames not None):
+        """Send buffers to the worker on another rank, from their own memory. They must not change any more.
+
+        Later messages may overtake them. This may wait for the receiver, and receives messages meanwhile.
+        """
+        if self.on_the_way(peer) >= self.window:
+            self.wait_for_receipt(peer)
+        self.send_frames(peer, BULK, topic, 0, frames)
 
     cpdef int send_copy(self, int peer, list frames) except -1:
         return self.send_frames(peer, COPY, 0, 0, frames)
@@ -413,6 +460,7 @@ cdef class MpiTransport(Pump):
         cdef const unsigned char[::1] frame
         cdef size_t at
         cdef int i, count = <int>len(frames)
+        cdef bint is_streamed
         if count > MAX_FRAMES:
             raise ValueError(f"{count} frames are more than {MAX_FRAMES}")
         header.kind = kind
@@ -432,9 +480,13 @@ cdef class MpiTransport(Pump):
                     memcpy(self.scratch + at, &frame[0], frame.shape[0])
                     at += frame.shape[0]
             return self.send_scratch(peer, at, MESSAGE)
+        is_streamed = kind == COPY and self.streams_copies and header.nbytes > STREAMED_BYTES
+        header.flags = STREAMED if is_streamed else 0
         self.send_scratch(peer, at, MESSAGE)
-        if self.epoch.hook is not None:
+        if self.epoch.hook is not None and kind != BULK:
             self.epoch.hook("replicate.middle" if kind == COPY else "send.middle", None)
+        if is_streamed:
+            return 0 if self.traffic[peer].is_gone else self.streams.add(peer, True, frames, tuple(frames))
         for i in range(count):
             frame = frames[i]
             if frame.shape[0]:
@@ -442,19 +494,68 @@ cdef class MpiTransport(Pump):
         return 0
 
     cdef int send_scratch(self, int peer, size_t nbytes, int what) except -1:
-        """Send the scratch buffer. If MPI still needs it, keep it with the request and use a new one."""
+        """Send the scratch buffer, or add it to the values that are held for a rank."""
+        cdef const Header* header = <Header*>self.scratch
+        if self.may_hold and what == MESSAGE and header.flags & INLINE and nbytes <= MOST_HELD:
+            return self.hold(peer, nbytes)
+        if self.traffic[peer].batch_bytes:      # messages keep their order
+            self.send_batch(peer)
+        return self.send_eager(peer, &self.scratch, nbytes, what)
+
+    cdef int hold(self, int peer, size_t nbytes) except -1:
+        cdef Traffic* traffic = &self.traffic[peer]
+        if traffic.batch_bytes + padded(nbytes) > EAGER_BYTES:
+            self.send_batch(peer)
+        if traffic.batch == NULL:
+            traffic.batch = self.sends.eager_buffer()
+        if not traffic.batch_bytes:
+            traffic.batch_bytes, traffic.batch_count = sizeof(Header), 0
+            self.holding.append(peer)
+        memcpy(traffic.batch + traffic.batch_bytes, self.scratch, nbytes)
+        traffic.batch_bytes += padded(nbytes)
+        traffic.batch_count += 1
+        if not self.held_since_ns:
+            self.held_since_ns = now_ns()
+        return 0
+
+    cdef int send_batch(self, int peer) except -1:
+        cdef Traffic* traffic = &self.traffic[peer]
+        cdef Header* header = <Header*>traffic.batch
+        cdef size_t nbytes = traffic.batch_bytes
+        traffic.batch_bytes = 0
+        if traffic.batch_count == 1:    # alone it is read faster, and may stay below `AT_ONCE`
+            nbytes = lead_bytes(header + 1) + header[1].nbytes
+            memmove(header, header + 1, nbytes)
+        else:
+            memset(header, 0, sizeof(Header))
+            header.kind = BATCH
+        return self.send_eager(peer, &traffic.batch, nbytes, MESSAGE)
+
+    cdef int flush(self) except -1:
+        cdef int peer
+        self.flushes += 1
+        if self.held_since_ns:
+            self.held_since_ns = 0
+            for peer in self.holding:
+                if self.traffic[peer].batch_bytes:
+                    self.send_batch(peer)
+            self.holding.clear()
+        return 0
+
+    cdef int send_eager(self, int peer, char** buffer, size_t nbytes, int what) except -1:
+        """Send an eager buffer. If MPI still needs it, keep it with the request and put a new one in its place."""
         cdef MPI_Request request
         cdef int done = 0, code = MPI_SUCCESS
         if self.traffic[peer].is_gone:
             return 0
         self.traffic[peer].sent += 1
-        if not self.check_mpi(MPI_Isend(self.scratch, <int>nbytes, MPI_BYTE, peer, what, self.comm, &request), peer):
+        if not self.check_mpi(MPI_Isend(buffer[0], <int>nbytes, MPI_BYTE, peer, what, self.comm, &request), peer):
             return 0
         if nbytes <= AT_ONCE or not self.shares:
             code = MPI_Test(&request, &done, MPI_STATUS_IGNORE)
         if code != MPI_SUCCESS or not done:
-            self.sends.add(request, peer, None, self.scratch, False)
-            self.scratch = self.sends.eager_buffer()
+            self.sends.add(request, peer, None, buffer[0], False)
+            buffer[0] = self.sends.eager_buffer()
             self.check_mpi(code, peer)
             if self.sends.count >= self.sends.too_many:
                 self.reap()
@@ -495,7 +596,10 @@ cdef class MpiTransport(Pump):
         return 0
 
     cdef int leave(self) except -1:
-        return self.progress.leave() if self.sends.owned or self.receives.payloads else 0
+        return self.progress.leave() if self.has_transfers() else 0
+
+    cdef inline bint has_transfers(self) noexcept:
+        return self.sends.owned or self.receives.payloads or self.streams.first != NULL
 
     cdef void enter(self) noexcept:
         self.progress.enter()
@@ -509,6 +613,7 @@ cdef class MpiTransport(Pump):
     cpdef int pump(self) except -1:
         cdef int _turn
         cdef int64_t start
+        self.flush()
         for _turn in range(POLLS_WITH_GIL):      # releasing the GIL and taking it again costs as much as a message
             if self.is_over():
                 raise EpochAborted
@@ -527,6 +632,7 @@ cdef class MpiTransport(Pump):
         """Wait until fewer messages are on the way to a rank. Messages are received during the wait."""
         cdef int64_t start = now_ns(), working = self.epoch.mark.working
         self.epoch.mark.working = 0     # a death during the wait is not the fault of the task
+        self.flush()
         while self.on_the_way(peer) >= self.window and not self.traffic[peer].is_gone:
             self.step(False, start)
         self.epoch.mark.working = working
@@ -554,6 +660,7 @@ cdef class MpiTransport(Pump):
         Messages are received during the wait.
         """
         cdef int64_t start
+        self.flush()
         if self.sends.owned:
             self.reap()
         if self.sends.awaited:
@@ -562,6 +669,13 @@ cdef class MpiTransport(Pump):
                 if self.step(True, start):
                     start = now_ns()
         self.epoch.give_back()
+
+    def finish_copies(self):
+        """Wait until the copies that travel in pieces have been received. Messages are received during the wait."""
+        cdef int64_t start = now_ns()
+        while self.streams.sending:
+            if self.step(False, start):
+                start = now_ns()
 
     def serve(self):
         """Handle one message if there is one, regardless of the abort word. Return True if there was one."""
@@ -573,7 +687,7 @@ cdef class MpiTransport(Pump):
             raise EpochAborted
         if self.shares:
             now = now_ns()
-            if now - self.polled_at < (LOOK_LARGE_NS if self.receives.payloads or self.sends.owned else LOOK_NS):
+            if now - self.polled_at < (LOOK_LARGE_NS if self.has_transfers() else LOOK_NS):
                 return 0
             self.polled_at = now
         return self.receive_any()
@@ -590,6 +704,10 @@ cdef class MpiTransport(Pump):
         cdef MPI_Status status
         if self.closed >= 0:
             self.open_again()
+        if self.streams.first != NULL:
+            self.streams.advance()
+            if self.streams.done:
+                return self.handle_stream()
         code = self.poll_receives(&index, &status)
         if code != MPI_SUCCESS:
             self.failed(code, index)
@@ -641,6 +759,8 @@ cdef class MpiTransport(Pump):
             return 1
         if outcome == ABORTED:
             raise EpochAborted
+        if outcome == STREAM_DONE:
+            return self.handle_stream()
         if outcome == STRANGER:
             self.peer(index)
             return 0
@@ -685,6 +805,11 @@ cdef class MpiTransport(Pump):
                     return SENT
             if self.num_strangers and self.probe(index):
                 return STRANGER
+            if self.streams.first != NULL:
+                if self.streams.advance():      # the next piece comes soon, and a nap would hold it up
+                    start, waited = now_ns(), 0
+                if self.streams.done:
+                    return STREAM_DONE
             turn += 1
             if waited < self.spin_ns and turn & 15:
                 continue
@@ -733,6 +858,7 @@ cdef class MpiTransport(Pump):
         """Change to a later generation. Messages of older ones are no longer delivered, and their sends not awaited."""
         self.generation = generation
         self.sends.await_none()
+        self.streams.forget_times()
         self.pieces = {key: parts for key, parts in self.pieces.items() if key[1] in self.urgent}
         self.reap()
 
@@ -755,6 +881,14 @@ cdef class MpiTransport(Pump):
         if traffic.received - traffic.reported >= RECEIPTS:
             self.send_receipt(peer)
         return 0
+
+    cdef int handle_stream(self) except -1:
+        """Handle a stream that is done. Return 1, as for a message."""
+        peer, is_send, owner, code = self.streams.collect()
+        if self.check_mpi(code, peer) and not is_send:
+            (<Arriving>owner).parts -= 1
+            self.deliver_complete(self.queue(peer, COPY, 0))
+        return 1
 
     cdef int read_received(self, int i, MPI_Status* status) except -1:
         cdef int count = 0
@@ -813,6 +947,8 @@ cdef class MpiTransport(Pump):
                 self.deliver_copy(source, memory)
             elif kind == CONTROL:
                 self.deliver_control(source, more, channel, epoch, memory)
+            elif kind == BULK:
+                self.handlers.on_control(source, channel, epoch, memory)
             else:
                 self.deliver_value(kind, source, channel, epoch, memory)
             return 0
@@ -828,6 +964,8 @@ cdef class MpiTransport(Pump):
         cdef Header header
         cdef object memory, queue = None
         cdef Arriving arriving = None
+        if received >= sizeof(Header) and (<Header*>buffer).kind == BATCH:
+            return self.read_batch(i, received)
         try:
             check(<Header*>buffer, received)
             header = (<Header*>buffer)[0]
@@ -861,6 +999,33 @@ cdef class MpiTransport(Pump):
                 return self.epoch.deliver(header.channel, header.epoch, memory)
             self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel, header.epoch,
                           memory)
+        return 0
+
+    cdef int read_batch(self, int i, size_t received) except -1:
+        """Read a message that holds several short values. They are delivered once the buffer is free for the next."""
+        cdef char* buffer = self.receives.entries[i].buffer
+        cdef int peer = self.receives.entries[i].peer
+        cdef size_t at = sizeof(Header), nbytes
+        cdef Header* header
+        cdef list values = []
+        while at < received:
+            header = <Header*>(buffer + at)
+            nbytes = received - at
+            try:
+                if nbytes >= sizeof(Header):
+                    nbytes = min(nbytes, lead_bytes(header) + header.nbytes)
+                check(header, nbytes)
+                if not header.flags & INLINE or header.kind not in (ARRAY, OBJECT):
+                    raise ValueError("a batch holds something else than a short value")
+                memory = self.make_memory(header, <char*>header)
+            except Exception as error:
+                raise TaskgraphError(f"a message of rank {peer} cannot be read: {error}") from error
+            self.fill(header, <char*>header + lead_bytes(header), memory)
+            values.append((header.generation, header.kind, header.channel, header.epoch, memory))
+            at += padded(nbytes)
+        self.receives.requests[i], self.closed = MPI_REQUEST_NULL, i
+        for generation, kind, channel, epoch, memory in values:
+            self.dispatch(peer, generation, kind, False, channel, epoch, memory)
         return 0
 
     cdef inline ndarray waiting_buffer(self, int peer, const Header* header):
@@ -912,11 +1077,14 @@ cdef class MpiTransport(Pump):
             array = arriving.memory
             return self.post_payload(<char*>cnp.PyArray_DATA(array) + head, header.nbytes - head,
                                      header.flags & PIECEMEAL, arriving)
+        if header.flags & STREAMED:
+            arriving.parts += 1
+            return self.streams.add(arriving.source, False, arriving.memory, arriving)
         cdef int64_t start = now_ns()
         for array in <list>arriving.memory:
             self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)
         if arriving.kind == COPY:       # MPI fetches a payload at once if its send has begun
-            self.copying_ns += now_ns() - start
+            self.storing_ns += now_ns() - start
         return 0
 
     cdef int deliver_value(self, int kind, int source, uint64_t channel, uint64_t epoch, object memory) except -1:
@@ -938,7 +1106,7 @@ cdef class MpiTransport(Pump):
         cdef int64_t start = now_ns()
         if self.committer is None or not self.committer.store_copy(source, frames):
             self.handlers.on_copy(source, frames)
-        self.copying_ns += now_ns() - start
+        self.storing_ns += now_ns() - start
         return 0
 
     cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, bytes data) except -1:
@@ -962,7 +1130,7 @@ cdef class MpiTransport(Pump):
         self.peers.clear()
         self.copies.clear()
         self.mail.clear()
-        return self.sends.count
+        return self.sends.count + self.streams.abandon(-1)
 
     cdef int remove_peer(self, int peer) except -1:
         """Remove the receives from a peer that has died. Their memory is not freed, because MPI may still use it."""
@@ -973,6 +1141,7 @@ cdef class MpiTransport(Pump):
         self.lost += self.on_the_way(peer)
         self.window = max((FRAGMENTS - self.lost) // 4, <int64_t>(2 * RECEIPTS))
         self.sends.abandon(peer)
+        self.streams.abandon(peer)
         self.forget_stranger(peer)
         if self.closed >= 0 and self.receives.entries[self.closed].peer != peer:
             self.open_again()       # the loop below changes the indices of receives
@@ -989,6 +1158,10 @@ cdef class MpiTransport(Pump):
         self.mail.pop(peer, None)
         self.handlers.on_lost(peer)
         return 0
+
+
+cdef inline size_t padded(size_t nbytes) noexcept:
+    return (nbytes + 7) & ~<size_t>7
 
 
 cdef object number(const Header* header, const char* payload):

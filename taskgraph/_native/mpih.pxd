@@ -20,6 +20,8 @@ cdef extern from "mpi.h" nogil:
     MPI_Status* MPI_STATUS_IGNORE
     int MPI_Isend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                   MPI_Request* request)
+    int MPI_Issend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
+                   MPI_Request* request)
     int MPI_Irecv(void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                   MPI_Request* request)
     int MPI_Iprobe(int peer, int tag, MPI_Comm comm, int* flag, MPI_Status* status)

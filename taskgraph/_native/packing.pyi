@@ -1,1 +1,1 @@
-"""It has only functions for other compiled modules."""
+__pyx_capi__: dict[str, object]

@@ -1,8 +1,9 @@
 from typing import final
 
 from taskgraph._native.requests import Receives, Sends
+from taskgraph._native.streams import Streams
 
 @final
 class Progress:
-    def __init__(self, sends: Sends, receives: Receives) -> None: ...
+    def __init__(self, sends: Sends, receives: Receives, streams: Streams) -> None: ...
     def close(self) -> None: ...

@@ -4,8 +4,8 @@ Over TCP, and on most other networks, MPI moves a large message only within its 
 long computation would arrive after it. A thread without the GIL therefore polls the open transfers, but only while the
 main thread is in a processor that has lasted for a millisecond. Shorter ones pay for two atomic operations.
 
-Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread only asks
-for the state of requests. It completes none, and changes nothing of the transport.
+Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances
+the `Streams`. Of other requests it only asks for the state: it completes none, and changes nothing of the transport.
 """
 
 cimport cython
@@ -49,10 +49,11 @@ cdef enum:
 cdef class Progress:
     """Polls the requests of a transport. Its thread starts when a processor first leaves a large value behind."""
 
-    def __init__(self, Sends sends not None, Receives receives not None):
+    def __init__(self, Sends sends not None, Receives receives not None, Streams streams not None):
         cdef int level = 0
         MPI_Query_thread(&level)
-        self.sends, self.receives, self.is_possible = sends, receives, level >= MPI_THREAD_SERIALIZED
+        self.sends, self.receives, self.streams = sends, receives, streams
+        self.is_possible = level >= MPI_THREAD_SERIALIZED
 
     cdef int leave(self) except -1:
         """Leave MPI to the thread, until `enter`."""
@@ -91,7 +92,9 @@ cdef class Progress:
             if leaves != seen:
                 seen, quiet, polls, nap.tv_nsec = leaves, 0, 0, LOOK_NS
             elif leaves != done and exchange(&self.state, NOBODY, POLLER):
-                if self.poll():
+                if self.streams.advance():
+                    polls = 0
+                if not self.streams.are_open() and self.poll():
                     done = leaves
                 else:
                     quiet, polls = 0, polls + 1

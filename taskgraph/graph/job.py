@@ -117,7 +117,9 @@ class Job(BaseJob):
 
     @property
     def results(self) -> list[Any]:
-        """What `Task.exit` of each task has returned, by task id. Each process has them once the job has finished.
+        """What `Task.exit` of each task has returned, by task id.
+
+        Each process has them once the job has finished, or only the main one if the job has ``results="main"``.
 
         Raises
         ------
@@ -125,6 +127,11 @@ class Job(BaseJob):
             The job has not finished: it was not started, has failed, or was stopped.
         """
         if self._results is None:
+            if self._encoded is None and self.config.results == "main":
+                raise UsageError(
+                    f"this process has no results of job {self.config.name!r}: with results='main' only the main "
+                    "process of a finished job has them, so read them under 'if job.is_main:'"
+                )
             if self._encoded is None:
                 raise UsageError(
                     f"job {self.config.name!r} has no results, since it has not finished: read them after start(), "

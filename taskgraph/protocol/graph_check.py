@@ -1,87 +1,98 @@
-"""How the root of the commit tree finds out whether an epoch blocks because its graph is wrong. No I/O.
+"""How the ranks find out whether an epoch blocks because its graph is wrong, or only waits for a slow task. No I/O.
 
-The root asks all ranks what they have composed: first for a hash, then for the graph, if no graph with this hash has
-been checked. So a graph that comes back in long epochs is checked once.
+Sending all graphs to the root is expensive, so the root first probes whether the epoch is stuck. A rank answers a probe
+only when it has had nothing to do for a while, and answers are added up along the commit tree. So a slow task holds up
+one probe, and costs nothing more. If two probes in a row find the same `Activity`, nothing has happened on any rank
+between them. Only then does the root ask for the graphs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from enum import IntEnum
+from collections.abc import Collection, Mapping
+from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.graph import TaskGraph
 
-_REMEMBERED = 1000
-"""How many graphs the root remembers as valid."""
+GRAPHS = 1 << 62
+"""The number of the question that asks for the graphs. Those of the probes of an epoch count from 0."""
 
 
-class Question(IntEnum):
-    """What the root asks all ranks about an epoch."""
+class Question(NamedTuple):
+    """What the root asks all ranks. Later questions compare as greater."""
 
-    FINGERPRINT = 0
-    GRAPH = 1
+    epoch: Epoch
+    number: int
 
 
-class Composition(NamedTuple):
-    """What one rank has composed.
+class Activity(NamedTuple):
+    """The answer of some ranks to a probe.
 
     Attributes
     ----------
-    fingerprint
-        Of all its tasks. The sum of all ranks identifies the graph.
-    graphs
-        What each of its tasks has composed; None: only the fingerprint was asked for.
+    events
+        The sum of numbers that grow with each processor that has run, and each value that has arrived.
+    is_finished
+        Whether these ranks have done all their work of the epoch.
+    is_receiving
+        Whether a long value is on its way to one of them, which may take any time.
     """
 
-    rank: Rank
-    fingerprint: int
-    graphs: Mapping[TaskId, TaskGraph] | None = None
+    events: int
+    is_finished: bool
+    is_receiving: bool = False
 
 
-class GraphCheck:
-    """The answers to the newest question of the root."""
+Answer = Activity | Mapping[TaskId, TaskGraph]
 
-    def __init__(self, ranks: Iterable[Rank]) -> None:
-        self._ranks = frozenset(ranks)
-        self._epoch: Epoch = -1
-        self._question = Question.FINGERPRINT
-        self._answers: dict[Rank, Composition] = {}
-        self._valid: set[int] = set()
 
-    def asks(self, epoch: Epoch, question: Question) -> bool:
-        """Return True if this question is new. Then the root has to send it, and earlier answers do not count."""
-        if (epoch, question) <= (self._epoch, self._question):
+def merged(answers: Collection[Answer]) -> Answer:
+    """Return the answer of some ranks together."""
+    activities = [answer for answer in answers if isinstance(answer, Activity)]
+    if activities:
+        events, finished, receiving = zip(*activities, strict=True)
+        return Activity(sum(events), all(finished), any(receiving))
+    return {task: graph for answer in answers if isinstance(answer, Mapping) for task, graph in answer.items()}
+
+
+class Answers:
+    """The answers of a rank and its children to the newest question."""
+
+    def __init__(self, rank: Rank, children: Collection[Rank]) -> None:
+        self._ranks = frozenset({rank, *children})
+        self.question = Question(-1, 0)
+        self._answers: dict[Rank, Answer] = {}
+
+    def asks(self, question: Question) -> bool:
+        """Return True if a question is new. Then it has to be passed on, and earlier answers do not count."""
+        if question <= self.question:
             return False
-        self._epoch, self._question, self._answers = epoch, question, {}
+        self.question, self._answers = question, {}
         return True
 
-    def answered(self, epoch: Epoch, answer: Composition) -> bool:
-        """Store an answer. Return True if it was the last one that was missing."""
-        if epoch != self._epoch or (answer.graphs is None) != (self._question is Question.FINGERPRINT):
-            return False
-        self._answers[answer.rank] = answer
-        return self._answers.keys() == self._ranks
+    def lacks(self, rank: Rank) -> bool:
+        """Return True if a rank has not answered the newest question."""
+        return self.question.epoch >= 0 and rank not in self._answers
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether the graph that all ranks together have composed has been checked before."""
-        return self._fingerprint in self._valid
-
-    @property
-    def graph(self) -> dict[TaskId, TaskGraph] | None:
-        """The graph of all ranks; None if only its fingerprint is known."""
-        if self._question is Question.FINGERPRINT:
+    def add(self, rank: Rank, question: Question, answer: Answer) -> Answer | None:
+        """Store an answer. Return that of the subtree if this was the last one that was missing."""
+        if question != self.question:
             return None
-        return {task: graph for answer in self._answers.values() for task, graph in (answer.graphs or {}).items()}
+        self._answers[rank] = answer
+        return merged(self._answers.values()) if self._answers.keys() == self._ranks else None
 
-    def passed(self) -> None:
-        """Remember that the graph is valid."""
-        if len(self._valid) >= _REMEMBERED:
-            self._valid.clear()
-        self._valid.add(self._fingerprint)
 
-    @property
-    def _fingerprint(self) -> int:
-        return sum(answer.fingerprint for answer in self._answers.values()) % 2**64
+class Finding(Enum):
+    """What the root concludes from a probe."""
+
+    FINISHED = auto()
+    MOVING = auto()
+    STUCK = auto()
+
+
+def finding(before: Activity | None, now: Activity) -> Finding:
+    """Judge an epoch by the answers to the newest probe, and to the one before if there was one."""
+    if now.is_finished:
+        return Finding.FINISHED
+    return Finding.STUCK if now == before and not now.is_receiving else Finding.MOVING

@@ -37,9 +37,9 @@ class Topic(IntEnum):
     BLOCKED = 3
     """To the root: a rank whose graph is new in this epoch has been waiting for some time."""
     ASK = 4
-    """To the children: answer with `COMPOSED` once the epoch is composed."""
+    """To the children: answer a `graph_check.Question` with `COMPOSED`."""
     COMPOSED = 5
-    """To the root: what the tasks of a rank have composed (`engine.worker.composing`)."""
+    """To the parent: the `graph_check.Answer` of a subtree (`engine.worker.composing`)."""
     WATERMARKS_UP = 6
     """To the parent: the watermarks of a subtree between two commits (`commit.Watermarks`)."""
     WATERMARKS_DOWN = 7
@@ -60,7 +60,7 @@ class Topic(IntEnum):
     TIMES = 14
     """To the parent: the times of the tasks of a subtree (`balance.Report`)."""
     RESULTS = 20
-    """To the parent, and then to the children: what tasks have returned from ``exit`` (`engine.worker.results`)."""
+    """What tasks have returned from ``exit``, or the main rank's request for that (`engine.worker.results`)."""
     WARNING = 21
     """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
 

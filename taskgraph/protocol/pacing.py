@@ -15,6 +15,8 @@ TELL_AFTER = 5
 """The first boundaries say little: they get their memory."""
 SMALL_BYTES, SMALL_TASKS = 64 << 10, 64
 """A rank of a graph with no more tasks, whose state is arrays of no more bytes, takes a snapshot in each epoch."""
+SMALL_BACKUP_BYTES = 4 * SMALL_BYTES
+"""The same limit for the state that a rank keeps for others. It may be the backup of several ranks."""
 CALLS_WAIT_S, CALLS_BYTES = 1.0, 64 << 20
 """Calls of ``on_commit`` that have waited for so long, or hold so much, get a snapshot."""
 
@@ -130,7 +132,8 @@ class GraphPace:
     """When the next snapshot of a graph pays for one rank, and when that rank needs it.
 
     The cost of a snapshot is all the time that the rank spends on snapshots until the next one. So it includes the
-    copies that the rank stores for others, whenever these arrive. Times are those of one clock, in seconds.
+    copies that the rank stores for others, whenever these arrive, and the time for which they occupy the network.
+    Times are those of one clock, in seconds.
 
     Parameters
     ----------

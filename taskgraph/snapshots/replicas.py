@@ -41,7 +41,7 @@ Build = Callable[[TaskId], object]
 """Builds the task with an id. The caller checks that it returns a `Task`."""
 
 
-Encoded = list[bytearray]
+Encoded = list[Any]
 """The result of a task, as the frames of a `Codec`. None has no frame."""
 
 

@@ -9,7 +9,7 @@ from taskgraph._native.channel import Port, Pump
 from taskgraph._native.committer import Committer
 from taskgraph.ids import Epoch, Generation, Rank
 
-OnControl = Callable[[Rank, int, Epoch, bytes], None]
+OnControl = Callable[[Rank, int, Epoch, Any], None]
 """Called as ``on_control(source, topic, epoch, data)`` from within `pump`, `poll` and `finish_sends`."""
 
 OnStray = Callable[[Rank, Generation], None]
@@ -42,10 +42,20 @@ class Transport(Protocol):
     """Called when a wait has lasted for about 20 ms, and then reset to None."""
     urgent: Collection[int]
     """Topics of control messages that are delivered in every generation."""
+    streams_copies: bool
+    """Whether long copies of snapshots travel in pieces that other messages pass. That needs frequent polls."""
 
     @property
     def copying_ns(self) -> int:
         """How long it has taken to receive the copies of snapshots, and to handle them."""
+
+    @property
+    def moves_in_background(self) -> bool:
+        """Whether transfers go on while a processor of a graph computes."""
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a long value is on its way to this rank."""
 
     def peer(self, rank: Rank) -> Port:
         """Return the port to another rank, and start to receive its messages. Idempotent."""
@@ -56,14 +66,20 @@ class Transport(Protocol):
     def send_control(self, peer: Rank, topic: int, epoch: Epoch, data: bytes) -> object:
         """Send bytes to the worker on another rank. All messages to a rank arrive in the order of the calls."""
 
-    def send_bulk(self, peer: Rank, topic: int, data: bytes) -> object:
-        """Send a control message of any length. This may wait, and receive messages meanwhile. Raises EpochAborted."""
+    def send_bulk(self, peer: Rank, topic: int, frames: list[Any]) -> object:
+        """Send buffers that do not change any more, without a copy. `OnControl` gets them, as a list.
+
+        Later messages may overtake them. This may wait, and receive messages meanwhile. Raises EpochAborted.
+        """
 
     def send_copy(self, peer: Rank, frames: list[Any]) -> object:
         """Send a copy of a snapshot. The frames are byte buffers, which must not change until they are sent."""
 
     def finish_sends(self) -> None:
         """Wait until all arrays that were lent in this epoch have been sent. Raises EpochAborted."""
+
+    def finish_copies(self) -> None:
+        """Wait until the copies that travel in pieces have been received. Raises EpochAborted."""
 
     def pump(self) -> int:
         """Wait until at least one message has been delivered. Raises EpochAborted."""

@@ -24,7 +24,7 @@ Send: TypeAlias = Callable[[int, Label, Any], object]
 """Sends a value to a process. It need not copy the value, which stays as it is."""
 Waiting: TypeAlias = Generator[tuple[int, Label], Any, _Result]
 CombinePieces: TypeAlias = Callable[..., NDArray[Any]]
-"""Combines two pieces, like a ufunc. The argument `out` is one of them that may be overwritten with the result, or None."""
+"""Combines two pieces, like a ufunc. `out` is one of them that may be overwritten with the result, or None."""
 
 SHORT_BYTES = 512
 """Values up to this size travel together with others, over processes that pass them on."""

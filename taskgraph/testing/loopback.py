@@ -20,7 +20,7 @@ from taskgraph.tasks.codec import Codec
 _IDLE_S = 0.02
 
 _Value = tuple[int, int, object]
-_Control = tuple[Rank, int, Epoch, bytes]
+_Control = tuple[Rank, int, Epoch, Any]
 
 
 class Loopback:
@@ -53,6 +53,8 @@ class LoopbackPort(Port):
 class LoopbackTransport(Pump):
     """The `Transport` of one thread."""
 
+    streams_copies = moves_in_background = is_receiving = False
+
     def __init__(self, network: Loopback, rank: Rank, runner: EpochRunner, codec: Codec, handlers: Handlers) -> None:
         self._network = network
         self._rank = rank
@@ -76,9 +78,9 @@ class LoopbackTransport(Pump):
         self._network.inboxes[peer].put((self._rank, topic, epoch, data))
         return 0
 
-    def send_bulk(self, peer: Rank, topic: int, data: bytes) -> int:
-        """Do the same as `send_control`: an inbox has room for anything."""
-        return self.send_control(peer, topic, 0, data)
+    def send_bulk(self, peer: Rank, topic: int, frames: list[Any]) -> None:
+        """Put copies of the frames into the other thread's inbox."""
+        self._network.inboxes[peer].put((self._rank, topic, 0, [bytearray(frame) for frame in frames]))
 
     def attach_committer(self, committer: Committer) -> bool:
         """Return False: without slots the committer is not used, and only the member commits."""
@@ -87,6 +89,9 @@ class LoopbackTransport(Pump):
     def finish_sends(self) -> None:
         """Return the arrays that were put with ``copy=False``. Every send was complete when it was made."""
         self._runner.give_back()
+
+    def finish_copies(self) -> None:
+        """Do nothing. All ranks share one host, so there are no copies."""
 
     def pump(self) -> int:
         """Wait for one message and deliver it."""

@@ -15,18 +15,39 @@ from taskgraph.protocol.snapshot_plan import SnapshotPlan
 LARGE = SMALL_BYTES + 1
 
 
+class Replicas(list):
+    call_bytes = 0
+
+    @property
+    def primaries(self):
+        return [replica for replica in self if replica.context is not None]
+
+
 @pytest.fixture
 def run(monkeypatch):
     """Return a function that runs the epochs of one rank, and returns the boundary and the time of each snapshot."""
 
     def run(
-        epochs, epoch_s, cost_s, *, nbytes=LARGE, tasks=1, calls=lambda epoch: 0, wanted=(), arrays=True, **options
+        epochs,
+        epoch_s,
+        cost_s,
+        *,
+        nbytes=LARGE,
+        tasks=1,
+        calls=lambda epoch: 0,
+        wanted=(),
+        arrays=True,
+        backed_up=0,
+        **options,
     ):
         now = spent_s = 0.0
         monkeypatch.setattr(pacer, "monotonic", lambda: now)
         state = {"nbytes": nbytes, "has_only_arrays": arrays, "overrides_committed": False}
-        primaries = [SimpleNamespace(id=task, **state) for task in range(tasks)]
-        replicas, member = SimpleNamespace(primaries=primaries, call_bytes=0), SimpleNamespace(has_backups=False)
+        primaries = [SimpleNamespace(id=task, context=object(), **state) for task in range(tasks)]
+        replicas, member = (
+            Replicas([*primaries, SimpleNamespace(nbytes=backed_up, context=None)]),
+            SimpleNamespace(has_backups=False),
+        )
         voter = pacer.Pacer(
             Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
         )
@@ -55,6 +76,10 @@ def test_snapshots_take_one_percent_of_the_time(run, nbytes, tasks):
 
 def test_objects_are_paced_by_their_cost_however_small_they_are(run):
     assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=8, arrays=False)) <= 104
+
+
+def test_a_rank_that_only_stores_large_copies_paces_the_job_too(run):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=0, backed_up=1 << 20)) <= 104
 
 
 def test_a_small_state_is_saved_in_each_epoch_whatever_that_costs(run):

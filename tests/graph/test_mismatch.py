@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 
 import numpy as np
 import pytest
@@ -92,6 +93,20 @@ def test_known_graphs_of_two_tasks_that_do_not_fit_together_end_the_job(ranks):
     with pytest.raises(tg.GraphError, match="task 1 composed the in channel 0 -> 1 'a'") as raised:
         run(lambda ctx, epoch: speaks("ab"[epoch % 2])(ctx, epoch), hears_in_turn, None, ranks=ranks, epochs=9)
     assert raised.value.epoch == 7
+
+
+def test_a_valid_graph_is_not_sent_to_the_root_because_a_task_is_slow(monkeypatch):
+    checked, asked = [], threading.Event()
+    monkeypatch.setattr(composing, "check", lambda graph, epoch: checked.append(epoch))
+    ask = composing.Composing._ask
+    monkeypatch.setattr(composing.Composing, "_ask", lambda *arguments: (ask(*arguments), asked.set()))
+
+    def is_slow(ctx, epoch):
+        ctx.compose(lambda ins, outs: outs[0].put(asked.wait(60)), outs=ctx.outbound(0, "late"))
+
+    got = []
+    assert run(lambda ctx, epoch: ctx.compose(get_into(got), ins=ctx.inbound(1, "late")), is_slow, ranks=2) == 0
+    assert (got, checked) == ([True], [])
 
 
 def test_a_graph_that_comes_back_is_not_checked_again(monkeypatch):

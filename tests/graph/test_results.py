@@ -31,6 +31,14 @@ def test_the_results_are_listed_by_task(ranks, random_streams):
     assert [*job.results[:2], job.results[2].tolist()] == [{"a": 1}, None, list(range(2000))]
 
 
+@pytest.mark.parametrize("results", ["all", "main"])
+def test_results_with_more_long_arrays_than_a_message_has_frames_arrive(results):
+    arrays = [np.full(8192, number) for number in range(300)]
+    job = job_of(*map(Returning, [1, arrays[:200], arrays, arrays[:100], None]), results=results)
+    assert tg.testing.run(job, ranks=2) == 0
+    np.testing.assert_equal(job.results, [1, arrays[:200], arrays, arrays[:100], None])
+
+
 def test_a_job_that_has_not_finished_has_none():
     job = job_of(Returning(1))
     assert not job.is_main
@@ -90,3 +98,14 @@ def test_each_process_has_large_results_also_a_spare_one(mpirun, fault, left):
     done = mpirun.run(PROGRAM, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": fault})
     assert done.status == 0, done
     assert sorted(done.stdout.splitlines()) == [f"False {right()}"] * (left - 1) + [f"True {right()}"], done
+
+
+@pytest.mark.soak_except(1)
+@pytest.mark.parametrize("fault", ["", *(f"kill rank={rank} epoch=5 phase=commit.exiting" for rank in (0, 2))])
+def test_only_the_main_process_has_the_results_if_the_job_says_so(mpirun, fault):
+    others = "if not job.is_main:\n    try: job.results\n    except tg.UsageError as error: print(error)\n"
+    program = PROGRAM.replace("os.write(", others + "else: os.write(")
+    done = mpirun.run(program, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": fault, "TASKGRAPH_RESULTS": "main"})
+    assert done.status == 0, done
+    assert done.stdout.count(f"True {right()}") == 1, done
+    assert done.stdout.count("with results='main' only the main process") == 3 - bool(fault), done

@@ -63,6 +63,14 @@ def test_copies_keep_their_order_whatever_their_length(scenario):
     assert scenario("copies_keep_their_order") == ["in order True"]
 
 
+def test_a_value_passes_the_copies_that_were_sent_before_it(scenario):
+    assert scenario("streamed_copies_keep_their_order_and_let_a_value_pass") == [
+        "in order True",
+        "the value came before 6 copies",
+        "timed True",
+    ]
+
+
 def test_an_urgent_message_in_pieces_outlives_its_generation(scenario):
     assert scenario("an_urgent_message_outlives_its_generation") == ["whole True"]
 

@@ -51,6 +51,11 @@ def forged() -> list[bytes]:
         bytes(eager_bytes + 1),  # longer than what is received in one piece
         header(kind=0),
         header(kind=4),
+        header(kind=5),  # a batch, which ends within a header
+        header(kind=5, shape=(), payload=header(flags=0)),
+        header(kind=5, shape=(), payload=header(nbytes=2**64 - 8)),
+        header(kind=5, shape=(), payload=header(kind=CONTROL, shape=(), pieces=(4,))),
+        header(flags=INLINE | 128),  # only a copy is streamed
         header(ndim=0),
         header(ndim=64),
         header(ndim=65),

@@ -234,6 +234,28 @@ def copies_keep_their_order() -> None:
     line.transport.close()
 
 
+def streamed_copies_keep_their_order_and_let_a_value_pass() -> None:
+    line, sizes = Line(), [40 << 20, 64, 100_000, (1 << 20) + 1, 5000, 70_000]
+    line.transport.streams_copies = True
+    frames = [[np.arange(size, dtype="u1"), b"", *[b"short"] * 20] for size in sizes]
+    if RANK == 0:
+        for copy in frames:
+            line.transport.send_copy(1, copy)
+        line.peer.send(1, 0, 7.0, True)
+        WORLD.recv(source=1)  # MPI makes progress here, but only with the pieces that it has been given
+        line.transport.finish_copies()
+    else:
+        line.listen(1)
+        line.epoch.run()
+        print("the value came before", len(sizes) - len(line.copies), "copies")
+        WORLD.send(None, 0)
+        line.pump_until(lambda: len(line.copies) == len(sizes))
+        print("in order", [list(map(bytes, copy)) for _, copy in line.copies] == [list(map(bytes, f)) for f in frames])
+        print("timed", line.transport.copying_ns > 0)
+    WORLD.Barrier()
+    assert line.transport.close() == 0
+
+
 def an_urgent_message_outlives_its_generation() -> None:
     """The end of a job may take several pieces to tell, and come while the generation changes."""
     line, said = Line(), bytes(range(256)) * 100

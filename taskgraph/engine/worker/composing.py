@@ -2,22 +2,24 @@
 
 Nothing is sent about a graph, unless it may be wrong. The commit shows whether the graph of a finished epoch is valid
 (`taskgraph.protocol.commit`). A wrong graph may also block. Then some rank waits whose graph differs from that of the
-epoch before. After 20 ms it tells the root, which asks all ranks for what they have composed.
+epoch before. After 20 ms it tells the root, which finds out why (`taskgraph.protocol.graph_check`).
 """
 
 from __future__ import annotations
 
 import pickle
+from collections.abc import Mapping
 from typing import Any
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
 from taskgraph._native.collective import CollectiveChannel
+from taskgraph._native.graph_runner import GraphRunner
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.graph import check
-from taskgraph.protocol.graph_check import Composition, GraphCheck, Question
+from taskgraph.protocol.graph import TaskGraph, check
+from taskgraph.protocol.graph_check import GRAPHS, Activity, Answer, Answers, Finding, Question, finding
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.tree import tree_place
@@ -26,6 +28,9 @@ from taskgraph.system.transport import Transport
 from taskgraph.tasks.channel import channel_key
 from taskgraph.tasks.processor import Compute
 from taskgraph.tasks.task_messenger import TaskMessenger
+
+_REMEMBERED = 1000
+"""How many graphs a single process remembers as valid."""
 
 
 class ChannelEnds:
@@ -100,14 +105,15 @@ class Composing:
         self._runner = runner
         self._transport = transport
         self._composed: Epoch = -1
+        self._valid: set[int] = set()  # in one process: the fingerprints of the graphs that were checked
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation. Every graph is then connected again."""
         place = tree_place(decision.live, self._rank)
         self._parent, self._children = place.parent, place.children
-        self._check = GraphCheck(decision.live) if place.parent is None else None
+        self._answers = Answers(self._rank, place.children)
+        self._last_activity: Activity | None = None
         self._composed = self._changed = self._reported = self._mismatched = -1
-        self._asked = (-1, Question.FINGERPRINT)
         if self._transport is not None:
             self._transport.on_idle = None  # it would tell of a graph of the previous generation
             for rank in self._correspondents(decision):
@@ -132,81 +138,100 @@ class Composing:
         if changed:
             self._changed = epoch
         self._composed = epoch
-        if self._asked[0] == epoch:  # the question came before the answer was known
-            self._answer(*self._asked)
-        if self._changed == epoch:
-            if self._transport is None:
-                self._ask(epoch, Question.FINGERPRINT)
-            else:
-                self._transport.on_idle = self._waited
+        if self._transport is None:
+            if changed:
+                self._check_alone(epoch)
+        elif changed or self._answers.question.epoch == epoch:  # a question may have come before its epoch
+            self._answer_graphs()
+            self._transport.on_idle = self._waited
         return idle
 
     def explain_mismatch(self, epoch: Epoch) -> None:
         """Find, at the root, the channel of a finished epoch that has one end only. Raises GraphError, now or later."""
         self._mismatched = epoch
-        self._ask(epoch, Question.GRAPH)
+        self._ask(Question(epoch, GRAPHS + 1))
 
     def receive(self, source: Rank, topic: Topic, epoch: Epoch, data: bytes) -> None:
         """Handle a message about the composition of an epoch. It comes from the parent in the tree or from a child."""
         if topic is Topic.ASK:
-            self._pass_on(epoch, Question(data[0]))
+            self._ask(Question(epoch, pickle.loads(data)))
         elif topic is Topic.BLOCKED:
             self._report_blocked(epoch)
-        elif self._check is None:
-            self._send_up(topic, epoch, data)
         else:
-            self._answered(epoch, pickle.loads(data))
+            number, answer = pickle.loads(data)
+            self._add(source, Question(epoch, number), answer)
+
+    def _check_alone(self, epoch: Epoch) -> None:
+        """Check a new graph before it runs, since a single process cannot wait."""
+        if self._runner.fingerprint not in self._valid:
+            check(self._graphs(), epoch)
+            if len(self._valid) >= _REMEMBERED:
+                self._valid.clear()
+            self._valid.add(self._runner.fingerprint)
+
+    def _graphs(self) -> dict[TaskId, TaskGraph]:
+        primaries = self._replicas.primaries
+        return {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
 
     def _waited(self) -> None:
-        if self._changed == self._composed:  # otherwise the graph is that of a finished epoch, so it is valid
+        """Handle that this rank has had nothing to do for a while."""
+        runner, question = self._runner, self._answers.question
+        if not isinstance(runner, GraphRunner) or self._transport is None:  # the graph of a loop is ours
+            return
+        if question.epoch == self._composed and self._answers.lacks(self._rank):
+            self._add(self._rank, question, Activity(runner.activity, runner.is_finished, self._transport.is_receiving))
+        elif self._changed == self._composed:  # otherwise the graph is that of a finished epoch, so it is valid
             self._report_blocked(self._composed)
 
     def _report_blocked(self, epoch: Epoch) -> None:
-        if self._check is not None:
-            self._ask(epoch, Question.FINGERPRINT)
+        if self._parent is None:
+            if epoch >= self._composed:
+                self._ask(Question(epoch, 0))
         elif self._reported < epoch:
             self._reported = epoch
-            self._send_up(Topic.BLOCKED, epoch, b"")
+            self._send(self._parent, Topic.BLOCKED, epoch, None)
 
-    # ---- the question of the root, and the answers ----
+    # ---- the questions of the root, and the answers ----
 
-    def _ask(self, epoch: Epoch, question: Question) -> None:
-        assert self._check is not None
-        if epoch >= self._composed and self._check.asks(epoch, question):
-            self._pass_on(epoch, question)
-
-    def _pass_on(self, epoch: Epoch, question: Question) -> None:
-        for child in self._children:
-            assert self._transport is not None
-            self._transport.send_control(child, Topic.ASK, epoch, bytes([question]))
-        self._asked = (epoch, question)
-        if self._composed == epoch:
-            self._answer(epoch, question)
-
-    def _answer(self, epoch: Epoch, question: Question) -> None:
-        graphs = None
-        if question is Question.GRAPH:
-            primaries = self._replicas.primaries
-            graphs = {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
-        answer = Composition(self._rank, self._runner.fingerprint, graphs)
-        if self._check is None:
-            self._send_up(Topic.COMPOSED, epoch, pickle.dumps(answer))
-        else:
-            self._answered(epoch, answer)
-
-    def _answered(self, epoch: Epoch, answer: Composition) -> None:
-        assert self._check is not None
-        if not self._check.answered(epoch, answer):
+    def _ask(self, question: Question) -> None:
+        """Pass a new question on to the children, and prepare the answer of this rank."""
+        if not self._answers.asks(question):
             return
-        graph = self._check.graph
-        if graph is not None:
-            check(graph, epoch)
-            if epoch == self._mismatched:
-                raise GraphError(f"the ranks disagree about the channels of epoch {epoch}", epoch=epoch)
-            self._check.passed()
-        elif not self._check.is_valid:
-            self._ask(epoch, Question.GRAPH)
+        if question.number == 0:
+            self._last_activity = None
+        for child in self._children:
+            self._send(child, Topic.ASK, question.epoch, question.number)
+        if question.number >= GRAPHS:
+            self._answer_graphs()
+        elif self._transport is not None:
+            self._transport.on_idle = self._waited
 
-    def _send_up(self, topic: Topic, epoch: Epoch, data: bytes) -> None:
-        assert self._transport is not None and self._parent is not None
-        self._transport.send_control(self._parent, topic, epoch, data)
+    def _answer_graphs(self) -> None:
+        question = self._answers.question
+        if question.number >= GRAPHS and question.epoch == self._composed:
+            self._add(self._rank, question, self._graphs())
+
+    def _add(self, rank: Rank, question: Question, answer: Answer) -> None:
+        complete = self._answers.add(rank, question, answer)
+        if complete is None:
+            return
+        if self._parent is not None:
+            self._send(self._parent, Topic.COMPOSED, question.epoch, (question.number, complete))
+        elif isinstance(complete, Activity):
+            self._judge(question, complete)
+        else:
+            self._check(question.epoch, complete)
+
+    def _judge(self, question: Question, activity: Activity) -> None:
+        found, self._last_activity = finding(self._last_activity, activity), activity
+        if found is not Finding.FINISHED:
+            self._ask(Question(question.epoch, GRAPHS if found is Finding.STUCK else question.number + 1))
+
+    def _check(self, epoch: Epoch, graphs: Mapping[TaskId, TaskGraph]) -> None:
+        check(graphs, epoch)
+        if epoch == self._mismatched:
+            raise GraphError(f"the ranks disagree about the channels of epoch {epoch}", epoch=epoch)
+
+    def _send(self, rank: Rank, topic: Topic, epoch: Epoch, content: object) -> None:
+        assert self._transport is not None
+        self._transport.send_control(rank, topic, epoch, pickle.dumps(content))

@@ -10,7 +10,7 @@ from taskgraph.config import Config
 from taskgraph.ids import Epoch
 from taskgraph.notices import say
 from taskgraph.protocol.member import Member
-from taskgraph.protocol.pacing import CALLS_BYTES, GraphPace, LossLimit, is_small
+from taskgraph.protocol.pacing import CALLS_BYTES, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
 from taskgraph.protocol.snapshot_plan import AHEAD, Vote
 from taskgraph.snapshots.replicas import Replicas
 
@@ -63,6 +63,9 @@ class Pacer:
         # Copying an array costs little more than its bytes. What pickling an object costs, only a measurement shows.
         has_only_arrays = all(replica.has_only_arrays for replica in primaries)
         self._is_small = has_only_arrays and is_small(len(primaries), (replica.nbytes for replica in primaries))
+        # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
+        backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
+        self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES
         is_pace_given = config.protect_every is not None or config.max_lost_s is not None
         if not is_pace_given and any(replica.overrides_committed for replica in primaries):
             self._always = _NEEDED

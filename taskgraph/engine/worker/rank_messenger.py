@@ -28,6 +28,8 @@ class RankMessenger(MessageRouter):
         Returns True if the next boundary shall come soon.
     is_behind
         Returns True if a backup has not acknowledged the newest snapshot of this rank.
+    is_connected
+        Whether the tasks send values by this messenger, as those of `tg.run` do.
     first_tasks
         The first task of each rank that has tasks, ascending.
     last_tasks
@@ -50,6 +52,7 @@ class RankMessenger(MessageRouter):
         self._transport = transport
         self.needs_boundary = needs_boundary
         self.is_behind: Callable[[], bool] = lambda: False
+        self.is_connected = False
         self._route: Callable[[TaskId], Port | None] = lambda task: None
         self._shared: dict[object, Any] = {}
         self.first_tasks: tuple[TaskId, ...] = ()
@@ -72,6 +75,7 @@ class RankMessenger(MessageRouter):
 
     def connect(self) -> None:
         """Receive from all ranks that have tasks."""
+        self.is_connected = True
         if len(self.first_tasks) <= ALL_OPEN:
             for task in self.first_tasks:
                 self._route(task)

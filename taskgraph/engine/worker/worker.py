@@ -112,6 +112,7 @@ class Worker:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
+            self._transport.streams_copies = definition.is_graph and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
         if isinstance(self._runner, GraphRunner):
@@ -121,7 +122,7 @@ class Worker:
         ends = ChannelEnds(self._runner, self._messenger, self._collectives)
         self._replicas = Replicas(definition, self._runner, ends)
         self._take_results = definition.take_results
-        self._results = ResultExchange(rank, codec, self._transport)
+        self._results = ResultExchange(rank, codec, self._transport, only_main=config.results == "main")
         self._awaits_results = False
         self._composing = Composing(rank, self._replicas, self._runner, self._transport)
         self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()
@@ -138,6 +139,8 @@ class Worker:
             self._pacer = Pacer(config, self._member, self._replicas, self._spent_s, is_wanted)
         self._outbox: dict[Rank, list[list[Any]]] = {}
         """The copies of snapshots that consecutive actions send. Those for one rank leave as one message."""
+        self._awaits_copies = False
+        """Whether the copies in `_outbox` have to arrive before this rank reports its epoch."""
         self._is_computing = False
         """While an epoch runs, messages are handled on arrival."""
         self._is_committing = False
@@ -396,6 +399,7 @@ class Worker:
         """Reset the state of the epoch that was interrupted, as the generation is over."""
         self._is_computing = self._is_committing = False
         self._outbox.clear()
+        self._awaits_copies = False
         if self._committer is not None:
             self._committer.end()
 
@@ -486,6 +490,9 @@ class Worker:
         began = time.monotonic()
         self._snapshots.take(action, self._replicas)
         self._saving_s += time.monotonic() - began
+        # No thread may move copies beside the steps of `tg.run`, since its libraries may call MPI. So they travel now,
+        # while all ranks wait for the commit: then no value waits behind them, and the boundary shows their whole cost.
+        self._awaits_copies = self._messenger.is_connected and self._member.has_backups
         trace.reached("snapshot.complete")
         return self._member.snapshot_taken()
 
@@ -527,10 +534,15 @@ class Worker:
         assert self._transport is not None
         began = time.monotonic()
         outbox, self._outbox = self._outbox, {}
+        awaits, self._awaits_copies = self._awaits_copies, False
+        if self._messenger.is_connected:
+            self._transport.streams_copies = awaits
         for rank, copies in outbox.items():
             for frames in bundled(copies):
                 self._transport.send_copy(rank, frames)
                 trace.reached("replicate.sent")
+        if awaits:
+            self._transport.finish_copies()
         self._saving_s += time.monotonic() - began
 
     def _explain_mismatch(self, action: do.ExplainMismatch) -> None:
@@ -554,19 +566,19 @@ class Worker:
         self._awaits_results = True
         return self._pass_results_on()
 
-    def _on_results(self, data: bytes) -> RankActions:
-        self._results.receive(data)
+    def _on_results(self) -> RankActions:
         return self._pass_results_on() if self._member.phase is not RankPhase.AWAY else ()
 
     def _pass_results_on(self) -> RankActions:
-        """Send results on, and tell the member that the tasks have exited once this rank has the results of all."""
+        """Send results on, and tell the member that the tasks have exited once this rank has all that it needs."""
         self._results.pass_on()
-        if not (self._awaits_results and self._results.is_complete):
+        if not (self._awaits_results and self._results.has_enough):
             return ()
         self._awaits_results = False
         return self._member.exited()
 
     def _mark_over(self, action: do.MarkOver) -> None:
+        self._results.finish()
         self._snapshots.mark_over(self._member.generation, action.status)
 
     def _conclude(self, action: do.Conclude) -> RankActions:
@@ -586,8 +598,9 @@ class Worker:
         if topic in _COMPOSING:
             self._composing.receive(source, kind, epoch, data)
             return
-        if kind is Topic.RESULTS:  # never at once: passing them on may wait
-            self._queue.append((self._on_results, (data,)))
+        if kind is Topic.RESULTS:
+            self._results.receive(data)
+            self._queue.append((self._on_results, ()))  # never at once: passing them on may wait
             return
         if kind is Topic.WARNING:
             self._warnings.receive(data)
