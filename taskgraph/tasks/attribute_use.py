@@ -89,10 +89,28 @@ def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
         has_branched = has_branched or instruction.opcode in dis.hasjrel
         if instruction.argval != name or instruction.opcode not in (*dis.haslocal, *dis.hasfree):
             continue
+        if instruction.offset % 2:
+            instructions[at] = _with_own_source(instructions, at)
         if not instruction.opname.startswith("LOAD_FAST") or instructions[at + 1].opname == "STORE_FAST":
             yield AttributeUse()  # it has another name from here on, or an inner function has it
         elif (use := _use_at(code, instructions, at)) is not None:
             yield use._replace(is_doubtful=use.is_doubtful or (use.overwrites and has_branched))
+
+
+def _with_own_source(instructions: Sequence[dis.Instruction], at: int) -> dis.Instruction:
+    """Return the second of two loads that Python 3.13 has joined, and given the source of the first.
+
+    Its own source is the start of the next subscript or attribute that begins with no other instruction.
+    """
+    load = instructions[at]
+    for index, one in enumerate(instructions[at + 1 :], at + 1):
+        if one.offset % 2 or (span := _span(one)) is None:
+            break
+        starts = (other[0] for other in map(_span, instructions[:index]) if other is not None)
+        if (_is_subscript(one) or one.opname in (*_LOADS, "STORE_ATTR")) and span[0] not in starts:
+            line, column = span[0]
+            return load._replace(positions=dis.Positions(line, line, column, column + len(load.argval)))
+    return load
 
 
 def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) -> AttributeUse | None:
