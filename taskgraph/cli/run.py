@@ -197,6 +197,10 @@ def run(
             timer.start()
         with relayed_output():
             status = supervisor.run()
+        if status and supervisor.running is not None and supervisor.running.attempt.number:
+            from taskgraph.outputs.given_up import leave_as_found  # few supervisors need these modules
+
+            leave_as_found(supervisor.running.attempt.supervisor_id)
         if status == 0 and idempotent is not None:
             idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user

@@ -9,9 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.outputs import reasons
+from taskgraph.outputs.consistency import main_file
 from taskgraph.outputs.locks import is_locked
 from taskgraph.outputs.logs import ChangeLogs
-from taskgraph.system.listing import matching
+from taskgraph.system.listing import matching, unless_gone_or_foreign
 
 ENDED = "ended"
 """The directory in which a job that removes its journal leaves word of the files that it has shared."""
@@ -30,6 +31,11 @@ def claims(journal: Path, since: int, paths: set[str], held: set[str]) -> dict[s
     root = journal.parents[2]
     found = {path: reasons.LOCKED for path in paths - held if (root / path).is_file() and is_locked(root / path)}
 
+    # The job has left the write-ahead log of its databases before an undo, unless another connection still uses it.
+    for log in (path for path in paths if path.endswith("-wal") and (root / path).is_file()):
+        if is_locked(root / main_file(log)):
+            found |= dict.fromkeys((log, main_file(log)), reasons.LOCKED)
+
     @functools.cache
     def is_cache(directory: Path) -> bool:
         """Return whether a directory is tagged as a cache, or lies in one: https://bford.info/cachedir/."""
@@ -39,7 +45,11 @@ def claims(journal: Path, since: int, paths: set[str], held: set[str]) -> dict[s
 
     found |= {path: reasons.CACHE for path in paths if is_cache((root / path).parent)}
     if since and paths:
-        found |= {path: reasons.OTHER_JOB for path, stamp in _of_other_jobs(journal) if path in paths and stamp > since}
+        try:
+            written = {path for path, stamp in _of_other_jobs(journal) if stamp > since}
+        except OSError:
+            return dict.fromkeys(paths, reasons.UNREAD) | found
+        found |= dict.fromkeys(written & paths, reasons.OTHER_JOB)
     return found
 
 
@@ -52,11 +62,11 @@ def other_journals(journal: Path) -> list[Path]:
 def _of_other_jobs(journal: Path) -> Iterator[tuple[str, int]]:
     """Yield the files that other jobs have written, each with the stamp of the latest change."""
     for logs in map(ChangeLogs, other_journals(journal)):
-        with suppress(OSError):  # it is another user's, or has just been removed
+        with unless_gone_or_foreign():
             for path, standing in logs.ownership(logs.spans(), is_strict=False).files.items():
                 yield path, standing.stamp
     for note in matching(journal.parents[1] / ENDED, "*"):
-        with suppress(OSError, ValueError):
+        with unless_gone_or_foreign(), suppress(ValueError):
             yield from json.loads(note.read_text()).items()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from taskgraph.outputs.records import FINDS, MAKES, START, Change, rebased
+from taskgraph.outputs.records import FINDS, MAKES, START, Change, is_within, rebased
 
 Status = Callable[[str], tuple[int, int] | None]
 """Returns the size and the time of a file, or None if there is none."""
@@ -24,15 +24,16 @@ def may_vanish(path: str) -> bool:
     return is_companion(path) or re.fullmatch(r"(.*/)?\.tmp[A-Za-z0-9]{6}", path) is not None
 
 
-def _main_file(path: str) -> str:
+def main_file(path: str) -> str:
+    """Return the file that a companion belongs to. Any other file stands for itself."""
     return path.rpartition("-")[0] if is_companion(path) else path
 
 
 def parted_companions(left: Mapping[str, str], steps: Iterable[Change]) -> dict[str, str]:
     """Return the files that would go back while one that belongs to them stays, with the reason of that one."""
-    reasons = {_main_file(path): why for path, why in left.items() if why}
+    reasons = {main_file(path): why for path, why in left.items() if why}
     undone = {one.path for one in steps if one.phase != START}
-    return {path: reasons[_main_file(path)] for path in undone if _main_file(path) in reasons and not left.get(path)}
+    return {path: reasons[main_file(path)] for path in undone if main_file(path) in reasons and not left.get(path)}
 
 
 def with_later_names(stay: Mapping[str, str], records: Iterable[Change]) -> dict[str, str]:
@@ -54,6 +55,23 @@ def passing(records: Iterable[Change], exists: Callable[[str], bool]) -> set[str
             first.setdefault(path, one)
     made = (path for path, one in first.items() if one.kind in (*MAKES, "renamed") and path == one.path)
     return {path for path in made if not exists(path)}
+
+
+def reoccupied(steps: Iterable[Change], starts: Iterable[Change], status: Status) -> set[str]:
+    """Return the names that steps have given up, and under which somebody else has then put another file."""
+    vacant: dict[str, tuple[int, int]] = {}  # with the old file, which stays if the process dies before its call
+    found = set()
+    for one in (*steps, *starts):
+        source = one.paths[-1]
+        if one.kind in (*FINDS, "removed", "renamed") and (old := vacant.pop(source, None)):
+            found.update([source] * (old != (one.size, one.time)))
+        if one.kind in (*MAKES, "renamed", "mkdir"):
+            vacant.pop(one.path, None)
+        elif one.kind in ("moved", "exchanged", "unrecorded"):
+            vacant = {path: old for path, old in vacant.items() if not any(is_within(path, at) for at in one.paths)}
+        if one.kind in ("removed", "renamed") and one.phase != START and not may_vanish(source):
+            vacant[source] = one.size, one.time
+    return found | {path for path, old in vacant.items() if status(path) not in (None, old)}
 
 
 def too_short(steps: Sequence[Change], status: Status, but: Collection[str]) -> set[str]:

@@ -18,18 +18,20 @@ from taskgraph.config import Config, from_environment
 from taskgraph.errors import UsageError
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.notices import say
-from taskgraph.outputs import locks, reasons, unseen, way_back
+from taskgraph.outputs import locks, reasons, run_twice, unseen, way_back
+from taskgraph.outputs.compaction import condensed
 from taskgraph.outputs.held_files import HeldFiles, Positions
 from taskgraph.outputs.journal import HOME, Destination, FileJournal, born_of
 from taskgraph.outputs.leader import JournalLeader
 from taskgraph.outputs.logs import ChangeLogs
+from taskgraph.outputs.outlook import Outlook, is_worker, outlook
 from taskgraph.outputs.ownership import Ownership
 from taskgraph.outputs.places import JournalPlaces
-from taskgraph.outputs.recorder import PAUSED, FileRecorder
+from taskgraph.outputs.recorder import PAUSED, FileRecorder, is_child_of_rank
 from taskgraph.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, Progress, is_within
 from taskgraph.outputs.relocation import Relocation
 from taskgraph.outputs.reopening import connect_restored
-from taskgraph.outputs.report import FileReport, listed, shown
+from taskgraph.outputs.report import FileReport, listed, shown, tell_of_salvage
 from taskgraph.outputs.scope import scope
 from taskgraph.outputs.syncing import Syncer
 from taskgraph.outputs.way_back import UndoOutcome
@@ -62,6 +64,8 @@ class OutputMark(NamedTuple):
         Which launch has taken this boundary, and when.
     shared
         The files that this rank writes, and that neither the journal nor the snapshot can take back.
+    has_children
+        Whether child processes have run since the job began.
     """
 
     root: str = ""
@@ -72,6 +76,7 @@ class OutputMark(NamedTuple):
     launch: int = 0
     stamp: int = 0
     shared: tuple[str, ...] = ()
+    has_children: bool = False
 
 
 class OutputFiles:
@@ -98,21 +103,27 @@ class OutputFiles:
         self._named: list[str] = []
         self._ours: set[str] = set()
         self._not_ours: set[str] = set()
+        self._unkept: set[str] = set()
         self._launch = 0
         self._new_journal = ""
         self._is_first_rank = True
-        self._is_elected = self._has_asked = self._has_checkpoints_here = False
+        self._is_elected = self._is_deferred = self._has_asked = self._has_checkpoints_here = False
         self._leader: JournalLeader | None = None
         self._syncer: Syncer | None = None
         self.report = FileReport()
-        self._spent_ns = 0
+        self._spent_ns = self._of_children = 0
 
     # ---- before the loop ----
 
     def listen(self) -> None:
         """Record the code before the loop. What it destroys is kept only if there is a run that it may resume."""
-        outputs = from_environment("outputs", os.environ)
+        outputs, is_child = from_environment("outputs", os.environ), is_child_of_rank()
         if outputs is False or self._places.directory.name.startswith("of-taskgraph"):
+            return
+        # A worker that `multiprocessing` spawns imports the script again. Its files are those of a child, unless it
+        # turns out to have a loop of its own.
+        self._is_deferred = is_child and is_worker() and not self._is_deferred
+        if self._is_deferred:
             return
         try:
             self._recorder = FileRecorder(self._root)
@@ -122,20 +133,54 @@ class OutputFiles:
         with suppress(UsageError):  # the job says so, if there is one
             self._follow(outputs, [])
             self._recorder.follow_children()
-            if not self._places.directory.exists():
+            places, settings = self._places, self._recorder.settings
+            expected = Outlook.MAY_RESUME if places.directory.exists() else Outlook.STARTS
+            if not places.has_journals and places.is_writable and not is_worker():
+                expected = max(expected, outlook(os.environ, is_child=is_child))
+            if expected is Outlook.STARTS:
                 self._recorder.record_start(None)
                 return
-            self._places.begin_start()
-            self._recorder.settings.born_ns = self._places.oldest_birth()
-            self._recorder.settings.is_relaunch = self._places.is_relaunch()
-            self._recorder.record_start(self._places.start)
+            places.begin_start()
+            settings.born_ns = places.oldest_birth()
+            if places.is_writable and not is_worker() and (expected is Outlook.RESUMES or places.is_relaunch()):
+                self._begin_relaunch()
+            self._recorder.record_start(places.start)
+
+    def _begin_relaunch(self) -> None:
+        """Note that the code on the way to the loop finds the work of the job."""
+        assert self._recorder is not None
+        self._recorder.settings.is_relaunch = True
+
+        def is_first(path: str) -> bool:
+            with self._unrecorded():
+                return self._follows(path) and self._places.is_first_at(path)
+
+        def made_by_job() -> set[str]:
+            with self._unrecorded(), suppress(OSError):
+                return self._places.made_by_job()
+            return set()
+
+        run_twice.allow_second_mkdir(is_first, made_by_job)
+
+    @property
+    def is_relaunch(self) -> bool:
+        """Whether the program is on its way to a loop, and has come this way before."""
+        settings = None if self._recorder is None else self._recorder.settings
+        return settings is not None and settings.phase == ord(START) and bool(settings.is_relaunch)
+
+    def _end_start(self) -> None:
+        """Stop recording the code before the loop."""
+        if self._recorder is not None:
+            if self.is_relaunch:
+                run_twice.end_second_mkdir()
+            self._recorder.stop()
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Take in an audit event."""
         self.written.hear(event, arguments)
         if self._recorder is not None:
             if self._config is None and is_job_running():  # that of `taskgraph.run`, or a graph
-                self._recorder.stop()
+                self._end_start()
             self._recorder.hear(event, arguments)
 
     def ask(self, config: Config, *, will_resume: bool) -> None:
@@ -151,9 +196,13 @@ class OutputFiles:
 
     def configure(self, config: Config) -> None:
         """Take the options of the job that is about to start."""
+        if self._is_deferred:
+            self.listen()
         self._config = config
         if self._recorder is not None and not (config.outputs and self._can_resume):
-            self._recorder.stop()
+            self._end_start()
+            if self._recorder.keeps_start and not (self._places.has_journals or self._recorder.settings.is_relaunch):
+                self._places.end_start()
             self._recorder = None
         with self._unrecorded():
             self._configure(config)
@@ -191,8 +240,8 @@ class OutputFiles:
 
     def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
         """Begin a journal, unless the job resumes. All ranks call this."""
-        self._is_first_rank = is_first_rank
-        records = self._take_over()
+        self._is_first_rank, self._places.resumes = is_first_rank, resumes
+        records, self._of_children = self._take_over(), unseen.work_of_children()
         why_not = self._why_not or self._why_unseen
         own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
@@ -203,6 +252,23 @@ class OutputFiles:
         if not resumes:
             self._begin_anew(records, meet)
             self._name_gaps()
+        elif self._recorder is not None and self._places.is_writable:
+            self._go_on_to_saved_step()
+
+    def _go_on_to_saved_step(self) -> None:
+        """Keep all that the code between the loops destroys, whatever was expected of this launch at its import."""
+        assert self._recorder is not None
+        if not self._recorder.keeps_start:
+            records = condensed(self._recorder.records_of_start())
+            destroyed = (one for one in records if one.kind in ("removed", "rewrite") and one.size and one.offset >= 0)
+            self._unkept = {os.path.join(self._root, one.path) for one in destroyed}
+            with self._unrecorded():
+                self._places.begin_start()
+                self._places.name_start()
+            self._recorder.settings.born_ns = time.time_ns()
+            self._recorder.record_start(self._places.start)
+        self._recorder.settings.step = 1
+        self._begin_relaunch()
 
     @property
     def _why_unseen(self) -> str:
@@ -231,9 +297,10 @@ class OutputFiles:
         if self._recorder is not None and self._is_first_rank:
             with self._unrecorded(), suppress(OSError):
                 self._keep_previous_run()
+                self._keep_first_launch()
         meet("before the journal begins", 0)
         if self._recorder is not None:
-            self._recorder.stop()
+            self._end_start()
             with self._unrecorded(), suppress(OSError):
                 self._places.clear(but=self.mark.journal)
                 if records:
@@ -250,6 +317,14 @@ class OutputFiles:
             say(f"files of the finished run that this one overwrites are kept in {shown(journal.previous.directory)}")
         for logs in map(ChangeLogs, self._places.starts()):
             journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
+
+    def _keep_first_launch(self) -> None:
+        """Keep what a relaunch has destroyed that has no state to resume from, such as a backup of old results."""
+        assert self._config is not None
+        if (attempt := SupervisedAttempt.of(self._config.supervised)) is not None and attempt.number:
+            journal = self._journal
+            kept = {path for start in self._places.starts() for path in journal.keep_destroyed(start)}
+            tell_of_salvage(kept, journal)
 
     def _record_loop(self) -> None:
         assert self._recorder is not None
@@ -362,6 +437,7 @@ class OutputFiles:
             launch=self._launch,
             stamp=self.clock() * 1000,
             shared=self._shared(),
+            has_children=self.mark.has_children or unseen.work_of_children() != self._of_children,
         )
         locks.close_unlocked()
         if recorder is None:
@@ -485,13 +561,24 @@ class OutputFiles:
             note_gap(Gap(listed([path]), why, "Give it the same name at each start"))
         self._held.close(mark.positions)
         with self._unrecorded():
+            if self._recorder is not None and self._is_first_rank and mark.root == self._root:
+                self._places.adopt(self.mark.journal)
+        meet("when the files are closed", 0)
+        if self._recorder is not None:
+            with self._recorder.phase(LOOP):
+                self._recorder.settle(but={one.path for one in self._held.descriptors})
+        with self._unrecorded():
+            is_missing = not self._journal.directory.exists()
+            meet("when the ranks have looked for the journal", 0)
             if self._recorder is not None:
+                if is_missing and any(ChangeLogs(one).spans() for one in self._places.starts()):
+                    changed = (path for path, one in contents.items() if one[1])
+                    self._journal.note_loss({*mark.names, *mark.positions.paths, *changed})
                 self._journal.pin(self._held.pinned)
             if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
                 self._elect()
             meet("before the files go back", 0)
-            if self._recorder is not None:
-                self._recorder.stop()
+            self._end_start()
             outcome = self._undo(mark, is_edited=is_edited)
             meet("while the files go back", 0)
             outcome = outcome or way_back.published(self._journal, self._launch)
@@ -520,10 +607,10 @@ class OutputFiles:
         self._elect()
         if self._leader is None:
             return None
-        to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names)
+        to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names, is_edited)
         outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch)
         way_back.publish(self._journal, self._launch, outcome)
-        if outcome.is_complete:
+        if self._journal.directory.exists():
             self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)
         else:  # it was moved away, and another rank may look after the next one
             self._leader, self._is_elected = None, False
@@ -554,7 +641,9 @@ class OutputFiles:
                 path: reasons.UNSEEN for path in held if left.get(path) == reasons.FOREIGN and path not in self.written
             }
         own = self._unseen(mark, outcome, but={*left, *own}) | own
-        self.report.name((left if self._leader is not None else {}) | own, self._journal if self._recorder else None)
+        of_job = {} if self._leader is None else dict.fromkeys(outcome.salvaged, reasons.REPEATED) | left
+        unkept = dict.fromkeys(self._unkept - contents.keys(), reasons.NO_JOURNAL)
+        self.report.name(unkept | of_job | own, self._journal if self._recorder else None)
         return {*left, *(path for path, why in own.items() if why)}
 
     def _unseen(self, mark: OutputMark, outcome: UndoOutcome, but: set[str]) -> dict[str, str]:
@@ -563,8 +652,11 @@ class OutputFiles:
         if is_preloaded and outcome.is_complete:
             return {}
         found = unseen.cut_short(mark.positions.streams)
-        if self._why_unseen and self._is_first_rank and mark.stamp:
+        if not is_preloaded and self._is_first_rank and mark.stamp:
             changed = unseen.changed_since(self._root, mark.stamp, self._follows)
+            if not self._why_unseen:  # nobody expects the library under plain `python`, so name only the likely ones
+                times = mark.stamp, _start_of_process()
+                changed = [path for path in changed if unseen.seems_updated(path, times, mark.has_children)]
             found += [path for path in changed if path not in outcome.ours and path not in self.written]
         return dict.fromkeys(set(found) - but, reasons.NO_JOURNAL if is_preloaded else reasons.UNSEEN)
 
@@ -584,12 +676,22 @@ class OutputFiles:
                     if records := [Change("emptied", START, "", path) for path in own]:
                         self._journal.logs.append(mark.segment, records)
             with self._unrecorded():
-                shutil.rmtree(self._places.start, ignore_errors=True)
+                self._leave_start()
                 self._held.find(has_maps=True)
             self._record_loop()
         self._held.reopen(mark.positions, names)
         self.begin_loop()
         self._name_gaps()
+
+    def _leave_start(self) -> None:
+        """Remove the directory of this start. If no undo has looked after its copies, as on a full disk, keep them."""
+        start, stash = self._places.start, self._journal.stash
+        with suppress(OSError):
+            if ChangeLogs(start).copies():
+                start.rename(place := stash.place(Path(self._root, start.name)))
+                self.report.warn(f"what the code before the loop has removed or overwritten is in {shown(place)}")
+            else:
+                shutil.rmtree(start)
 
     # ---- the end ----
 
@@ -631,6 +733,10 @@ class OutputFiles:
 
     def leave_at_exit(self) -> None:
         """Do the same where no library sees the program close them."""
+        if self._recorder is not None and self._config is None and self._recorder.keeps_start:
+            with self._unrecorded(), suppress(OSError):  # the program has ended before its loop
+                if not (self._places.has_journals or ChangeLogs(self._places.start).spans()):
+                    self._places.end_start()
         if self._recorder is not None and self._config is not None:
             with self._unrecorded():
                 self._held.find(has_maps=False)

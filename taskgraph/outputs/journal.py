@@ -11,7 +11,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph import trace
-from taskgraph.outputs import reasons
+from taskgraph.outputs import consistency, reasons
 from taskgraph.outputs.claims import claims
-from taskgraph.outputs.compaction import merged
+from taskgraph.outputs.compaction import condensed, merged
 from taskgraph.outputs.lineage import Lineage
 from taskgraph.outputs.logs import ChangeLogs, LogSpan
 from taskgraph.outputs.ownership import Ownership
@@ -29,6 +29,7 @@ from taskgraph.outputs.plan import Surroundings, UndoPlan, plan_undo
 from taskgraph.outputs.previous_run import PreviousRun
 from taskgraph.outputs.put_back import TakenFiles
 from taskgraph.outputs.records import FACTS, LOOP, MAKES, START, WITH_COPY, Change, DamagedJournal, decode, encode
+from taskgraph.outputs.salvage import Salvage
 from taskgraph.outputs.stash import Stash
 from taskgraph.outputs.undo import StepRefused, Undoer
 
@@ -49,6 +50,8 @@ class Destination(NamedTuple):
         Whether the working directory was another one then.
     names
         Some of the files that the job had written by then, in case the journal cannot tell any more.
+    is_edited
+        Whether the program has changed since.
     """
 
     segment: int
@@ -56,6 +59,7 @@ class Destination(NamedTuple):
     stamp: int = 0
     is_moved: bool = False
     names: tuple[str, ...] = ()
+    is_edited: bool = False
 
 
 def born_of(name: str) -> int:
@@ -74,6 +78,7 @@ class FileJournal:
         self.stash = Stash(self.root / HOME / "undone" / f"{job}.{token.partition('-')[0]}", self.root)
         self.previous = PreviousRun(self.root / HOME / "previous" / job, self.root)
         self.taken = TakenFiles(self.logs, self.root)
+        self.salvage = Salvage(directory, self.stash, self.root)
         self.lineage = Lineage(self.logs)
 
     def elect(self, launch: int) -> bool:
@@ -89,6 +94,8 @@ class FileJournal:
             (self.directory / "finished").unlink(missing_ok=True)
             if not (self.directory / "born").exists():
                 self._note_birth()
+            if not (ignore := self.root / HOME / ".gitignore").exists():  # so `git clean` leaves the journal
+                ignore.write_text("*\n")
         return True
 
     def begin(self, segment: int, previous: int, process: int) -> list[str]:
@@ -100,13 +107,25 @@ class FileJournal:
                 heads.append(log.read(1 << 12))
         self.logs.append(segment, [Change("boundary", LOOP, "", "", offset=previous)] if heads else [])
         records = (record for head in heads for record in decode(head, is_strict=False))
-        return [one.path for one in records if one.path and one.kind != "cached"]
+        return [one.path for one in records if one.path and one.kind != "cached" and one.phase != START]
 
     def pin(self, paths: Collection[str]) -> None:
         """Say that some files have to keep their inodes during the next undo."""
         for path in paths:
             with suppress(OSError):
                 (self.directory / f"pin.{secrets.token_hex(8)}").symlink_to(path)
+
+    def note_loss(self, own: Iterable[str]) -> None:
+        """Say that the journal was missing at this resume, and which files a rank knows to be outputs all the same."""
+        with suppress(OSError):
+            self.logs.make_directory()
+            paths = [path.removeprefix(f"{self.root}/") for path in own]
+            self.logs.replace(f"lost.{secrets.token_hex(8)}", json.dumps(paths).encode())
+
+    @property
+    def was_lost(self) -> bool:
+        """Whether it has only the code before the loop, and no steps."""
+        return any(self.directory.glob("lost.*"))
 
     def newest(self) -> int | None:
         """Return the newest boundary. No snapshot is newer."""
@@ -213,7 +232,15 @@ class FileJournal:
         before = self.logs.ownership(spans[: len(spans) - len(later)], facts, is_strict=False)
         half_undone = {path for one in (*pending.steps, *pending.facts) for path in one.paths}
         others = partial(claims, self.directory, to.stamp)
-        now = Surroundings(self._status, is_named, self._is_kept, self._is_copy(), to.is_moved, half_undone, others)
+        lost = [] if is_early else list(self.directory.glob("lost.*"))
+        now = self._surroundings(is_named)._replace(
+            is_copy=self._is_copy(),
+            is_moved=to.is_moved,
+            half_undone=half_undone,
+            claims=others,
+            also_undone={path for one in lost for path in json.loads(one.read_bytes())},
+            is_edited=to.is_edited,
+        )
         plan = plan_undo(before, [*steps, *pending.facts], [] if is_early else start, now, refusal)
         plan.left |= {path: refusal for path in amiss if not plan.left.get(path)}
         if is_early and not _is_safe_early(plan, half_undone, start):
@@ -222,11 +249,28 @@ class FileJournal:
         self.lineage.note(to.segment, launch or 0, _changed_files([*steps, *pending.steps]))
         consumed = [self.directory / name for one in later for name in one.names]
         consumed += [log for one in starts if not is_early for log in one.glob("*.log")]
-        self._carry_out(plan, to.segment, [os.path.relpath(one, self.directory) for one in consumed])
+        names = [os.path.relpath(one, self.directory) for one in consumed]
+        self._carry_out(plan, to.segment, names, keeps_all=bool(pending.steps) or sum(map(bool, start)) > 1)
         self._begin_again(min([to.segment, *(one.first for one in later)]), to.segment, plan)
         for one in () if is_early else starts:
             shutil.rmtree(one, ignore_errors=True)
+        for one in lost:
+            one.unlink()
         return plan
+
+    def _surroundings(self, is_named: Callable[[str], bool]) -> Surroundings:
+        def entries(directory: str) -> Iterator[tuple[str, bool]]:
+            with suppress(OSError), os.scandir(self.root / directory) as found:
+                yield from ((one.name, one.is_dir(follow_symlinks=False)) for one in found)
+
+        return Surroundings(
+            status=self._status,
+            exists=lambda path: os.path.lexists(self.root / path),
+            entries=entries,
+            is_named=is_named,
+            is_kept=self._is_kept,
+            was_taken=lambda path: self.stash.has_file(self.root / path),
+        )
 
     def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
         """Return why the steps since a boundary cannot be undone, if so, and the files that no later log names."""
@@ -271,7 +315,7 @@ class FileJournal:
     def undo_all(self, start: Path) -> dict[str, str]:
         """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
         changes = ChangeLogs(start).read_start()
-        now = Surroundings(self._status, bool, self._is_kept, also_undone=_paths_of(changes))
+        now = self._surroundings(bool)._replace(also_undone=_paths_of(changes))
         plan = plan_undo(Ownership(), [], [changes], now)
         self.directory.mkdir(parents=True, exist_ok=True)
         self._carry_out(plan, 0, ())
@@ -290,7 +334,7 @@ class FileJournal:
         records = [ChangeLogs(one).read_start() for one in starts]
         own = _paths_of([one for start in records for one in start if one.phase == START and one.kind in _TAKES_OVER])
         others = partial(claims, self.directory, since)
-        now = Surroundings(self._status, is_named, self._is_kept, self._is_copy(), claims=others, also_undone=own)
+        now = self._surroundings(is_named)._replace(is_copy=self._is_copy(), claims=others, also_undone=own)
         plan = plan_undo(self.logs.ownership(self.logs.spans(), is_strict=False), [], records, now)
         if (self.directory / "plan").exists() or any(one.kind == "lift" for one in plan.steps):
             return None
@@ -307,17 +351,20 @@ class FileJournal:
                 ChangeLogs(directory).append(0, rest)
         return plan
 
-    def keep_destroyed(self, start: Path) -> list[str]:
-        """Move into the stash what another launch has destroyed of the outputs. Return their paths."""
-        outputs = self.logs.ownership(self.logs.spans(), is_strict=False).files
-        records = ChangeLogs(start).read_start()
-        destroyed = [one for one in records if one.kind in WITH_COPY and one.other and one.path in outputs]
-        undoer = Undoer(self.root, self.directory.parent, self.stash)
+    def keep_destroyed(self, start: Path, *, if_ours: bool = False) -> set[str]:
+        """Move into the stash what a launch has destroyed whose code is not undone. Return the paths.
+
+        With `if_ours`, do so only if one of these files is an output.
+        """
+        destroyed = [one for one in condensed(ChangeLogs(start).read_start()) if one.kind in WITH_COPY and one.other]
+        if if_ours:
+            outputs = self.logs.ownership(self.logs.spans(), is_strict=False).files
+            if not any(one.path in outputs for one in destroyed):
+                return set()
         for record in destroyed:
-            undoer.keep_copy(record)
-        if destroyed:
-            shutil.rmtree(start)
-        return [str(self.root / one.path) for one in destroyed]
+            self.salvage.keep_copy(record)
+        shutil.rmtree(start)
+        return {str(self.root / path) for path in self.salvage.settle()}
 
     def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
         """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""
@@ -328,13 +375,16 @@ class FileJournal:
         plan.steps = [*steps[:older], *pending.steps, *steps[older:]]
         plan.left = pending.left | {path: why for path, why in plan.left.items() if why or path not in pending.left}
 
-    def _carry_out(self, plan: UndoPlan, segment: int, consumed: Sequence[str], *, as_found: bool = False) -> None:
+    def _carry_out(
+        self, plan: UndoPlan, segment: int, consumed: Sequence[str], *, as_found: bool = False, keeps_all: bool = False
+    ) -> None:
         """Store a plan in place of its logs, and add a dot to it for each step that is done."""
         pins = list(self.directory.glob("pin.*"))
         pinned, note_taken = {one.readlink() for one in pins}, partial(self.taken.note, segment)
-        undoer = Undoer(self.root, self.directory.parent, self.stash, pinned, note_taken, as_found)
+        journals = self.directory.parent
+        undoer = Undoer(self.root, journals, self.stash, self.salvage, pinned, note_taken, as_found, keeps_all)
         for record in plan.unused:
-            undoer.keep_copy(record)
+            self.salvage.keep_copy(record)
         self.logs.replace("plan", json.dumps([consumed, plan.steps, plan.facts, plan.left]).encode() + b"\n")
         for name in consumed:
             (self.directory / name).unlink(missing_ok=True)
@@ -347,11 +397,12 @@ class FileJournal:
                 if not failed.isdisjoint(step.paths):
                     failed.update(step.paths)
                     if step.kind in WITH_COPY and step.other:
-                        undoer.keep_copy(step)
+                        self.salvage.keep_copy(step)
                 trace.reached("undone", step)
                 progress.write(b".")
         for one in pins:
             one.unlink()
+        plan.salvaged = {path for path in self.salvage.settle() - plan.back if not consistency.is_companion(path)}
         unknown = {path for path, why in plan.left.items() if why in reasons.WITHOUT_WAY_BACK}
         plan.facts = [one._replace(size=-1) if one.path in unknown else one for one in plan.facts]
 

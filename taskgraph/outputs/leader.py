@@ -17,7 +17,7 @@ from taskgraph.outputs import claims, reasons
 from taskgraph.outputs.journal import FileJournal
 from taskgraph.outputs.recorder import FileRecorder
 from taskgraph.outputs.records import COMMIT, Change, Progress
-from taskgraph.outputs.report import FileReport, shown
+from taskgraph.outputs.report import FileReport, listed, shown
 from taskgraph.outputs.trimming import Trimmer
 
 
@@ -69,7 +69,13 @@ class JournalLeader:
         self.due, journal = None, self._journal
         self.trimmer.join()
         with suppress(OSError):
-            if back := journal.taken.put_back():
+            back, replaced = journal.taken.put_back()
+            if replaced:
+                say(
+                    f"the repeated steps have made files with other random names in place of {listed(replaced)}, "
+                    f"which stay in {shown(journal.stash.directory)}"
+                )
+            if back:
                 self._report.name({str(journal.root / path): reasons.PUT_BACK for path in back}, journal)
                 # A later undo of these steps leaves them, and the code before the loop cannot remove them for good.
                 journal.logs.append(segment, [Change("ours", COMMIT, "", path, reasons.PUT_BACK) for path in back])
@@ -91,9 +97,8 @@ class JournalLeader:
             self._of_threads.unlink(missing_ok=True)
         for start in starts:
             with suppress(OSError):
-                self._report.name(
-                    dict.fromkeys(self._journal.keep_destroyed(start), reasons.SECOND_START), self._journal
-                )
+                destroyed = self._journal.keep_destroyed(start, if_ours=True)
+                self._report.name(dict.fromkeys(destroyed, reasons.SECOND_START), self._journal)
         self._report.collect(self._journal)
         if self._config.checkpoint is None:
             with suppress(OSError):

@@ -20,6 +20,7 @@ from taskgraph.outputs.ownership import Ownership, Standing
 from taskgraph.outputs.records import LOOP, START, WITH_COPY, Change, DamagedJournal, decode, encode
 
 _LOG = re.compile(r"(\d+)(?:-(\d+))?(?:\.[0-9a-f.]+)?\.(?:log|unrecorded)")
+_TRIES = 3
 _OF_SEGMENT = re.compile(r"(\d+)[-.][0-9a-z.]+")
 
 
@@ -114,9 +115,16 @@ class ChangeLogs:
             named = ((_OF_SEGMENT.fullmatch(one.name), one) for one in entries if not _LOG.fullmatch(one.name))
             return sorted(((int(found[1]), one) for found, one in named if found), key=lambda pair: pair[0])
 
+    def make_directory(self) -> None:
+        """Make the directory. A neighbour that ends may remove its empty parents at any moment."""
+        for _ in range(_TRIES):
+            with suppress(FileNotFoundError):
+                return self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        return self.directory.mkdir(0o700, parents=True, exist_ok=True)
+
     def append(self, segment: int, records: Iterable[Change]) -> None:
         """Add records to the log of a segment. They count as its first ones."""
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        self.make_directory()
         with (self.directory / f"{segment}.log").open("ab", buffering=0) as log:
             log.write(encode(records))
 

@@ -18,14 +18,17 @@ import xxhash
 from taskgraph.config import Config, from_environment, variable_of
 from taskgraph.outputs.claims import ENDED, unneeded_words
 from taskgraph.outputs.journal import HOME, FileJournal, born_of
+from taskgraph.outputs.locks import is_locked
 from taskgraph.outputs.logs import ChangeLogs
+from taskgraph.outputs.outlook import is_worker
 from taskgraph.outputs.records import WITH_COPY
 from taskgraph.system.listing import matching
 from taskgraph.system.supervised import SupervisedAttempt
 
 ABANDONED_S = 7 * 86400
 """A job without checkpoints that has had no boundary for so many seconds has failed."""
-_PASSING = "launch-"
+PASSING = "launch-"
+"""In the name of a journal, the id of a supervisor follows this if the job has no checkpoints."""
 _LAUNCH = "held.launch"
 """A link in the directory of a start. It names the supervisor, and the host and the pid of one rank."""
 OUTER = "TG_OUTER_JOURNAL"
@@ -47,11 +50,13 @@ class JournalPlaces:
     Attributes
     ----------
     directory
-        It exists only if an earlier run has left a journal.
+        It exists only if an earlier run has left a journal, or if this one may resume without.
     start
         The directory for the code before the loop of this launch.
     command
         A number that stands for the arguments of the script, and for the variables that name its job.
+    resumes
+        Whether the job is known to resume.
     """
 
     def __init__(self, root: str, environ: Mapping[str, str]) -> None:
@@ -65,8 +70,9 @@ class JournalPlaces:
         command = _digest(sys.argv[1:], *of_job)
         self.command = int(command[:8], 16)
         launch = environ.get(variable_of("supervised")) or environ.get("PMIX_NAMESPACE")
-        self.start = self.directory / f"start-{command}-{_digest(launch or (os.uname().nodename, os.getpid()))}"
-        self._environ, self._job = environ, ""
+        alone = os.uname().nodename, os.getpid(), time.time_ns()  # in a container each launch has the same pid
+        self.start = self.directory / f"start-{'worker' if is_worker() else command}-{_digest(launch or alone)}"
+        self._environ, self._job, self.resumes = environ, "", False
 
     @property
     def _attempt(self) -> SupervisedAttempt | None:
@@ -76,8 +82,23 @@ class JournalPlaces:
         """Say whose the directory of this start is. The job has no name yet."""
         supervisor = "-" if self._attempt is None else self._attempt.supervisor_id
         with suppress(OSError):
-            self.start.mkdir(0o700)
+            ChangeLogs(self.start).make_directory()
             (self.start / _LAUNCH).symlink_to(f"{supervisor} {os.uname().nodename} {os.getpid()}")
+
+    def end_start(self) -> None:
+        """Remove the directory of this start, which no journal follows."""
+        shutil.rmtree(self.start, ignore_errors=True)
+        self.remove_empty()
+
+    @property
+    def has_journals(self) -> bool:
+        """Whether a job of this script has left one."""
+        return bool(self._all_journals())
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether this user may make journals here."""
+        return os.access(next(one for one in (self.directory, *self.directory.parents) if os.path.exists(one)), os.W_OK)
 
     def _all_journals(self) -> list[str]:
         with suppress(OSError):
@@ -86,26 +107,58 @@ class JournalPlaces:
 
     def is_relaunch(self) -> bool:
         """Return whether this command has left a job unfinished, and is going to resume it."""
-        if not os.access(self.directory, os.W_OK):  # it is another user's
-            return False
-        if self._attempt is not None and self._attempt.has_state:
+        if self._attempt is not None and (self._attempt.has_state or self._attempt.number):
             return True
-        if from_environment("resume", self._environ) == "never":
+        return from_environment("resume", self._environ) != "never" and bool(self._unfinished())
+
+    def _unfinished(self) -> list[Path]:
+        """Return the journals that this launch may continue, before it knows its job."""
+        passing = f"{PASSING}{self._attempt and self._attempt.supervisor_id}."
+        same = (
+            self.directory / name
+            for name in self._all_journals()
+            if passing in name or (f"-{self.command:x}-" in name and PASSING not in name)
+        )
+        return [one for one in same if os.access(one, os.W_OK) and not (one / "finished").exists()]
+
+    def made_by_job(self) -> set[str]:
+        """Return the paths that earlier launches of this job have made. There are none while one of them runs."""
+        has_ended = self.resumes or (self._attempt is not None and self._attempt.number > 0)
+        journals = self.journals() if self._job else self._unfinished()
+        known = (FileJournal(one).known_paths() for one in journals if has_ended or not is_locked(one / "lock"))
+        return {os.path.join(self._root, path) for paths in known for path in paths}
+
+    def is_first_at(self, path: str) -> bool:
+        """Return True in the first process of this launch that asks about a path."""
+        try:
+            (self.start / f"held.{_digest(path)}").touch(exist_ok=False)
+        except OSError:
             return False
-        same = (name for name in self._all_journals() if f"-{self.command:x}-" in name and _PASSING not in name)
-        own = (self.directory / name for name in same if os.access(self.directory / name, os.W_OK))
-        return any(not (journal / "finished").exists() for journal in own)
+        return True
+
+    def adopt(self, name: str) -> None:
+        """Take over the journal that has a name from another script, since the job's script was renamed."""
+        for other in [] if (self.directory / name).exists() else matching(self.directory.parent, "of-*"):
+            with suppress(OSError):
+                (other / name).lstat()
+                self.directory.mkdir(exist_ok=True)
+                (other / name).rename(self.directory / name)
+                other.rmdir()
 
     def oldest_birth(self) -> int:
         """Return when the first of the jobs began that this launch may turn out to be. 0: that is not known."""
-        return min(map(born_of, self._all_journals()), default=0)
+        return min(map(born_of, self._all_journals()), default=time.time_ns())
 
     def name_job(self, config: Config) -> None:
         """Say which job this is. Without checkpoints a job lasts as long as its ``taskgraph run``."""
         attempt = SupervisedAttempt.of(config.supervised)
         store = None if config.checkpoint is None else config.checkpoint.removeprefix(f"{self._root}/")
-        self._job = f"{config.name}.{_digest(store) if store else f'{_PASSING}{attempt and attempt.supervisor_id}'}"
-        if self.directory.exists():  # if this launch is refused, a later one with other arguments finds its records
+        self._job = f"{config.name}.{_digest(store) if store else f'{PASSING}{attempt and attempt.supervisor_id}'}"
+        self.name_start()
+
+    def name_start(self) -> None:
+        """Say whose the start is. If this launch is refused, a later one with other arguments finds its records."""
+        if self.directory.exists():
             with suppress(OSError):
                 self.start.mkdir(0o700, exist_ok=True)
                 (self.start / self._job).touch()
@@ -140,6 +193,8 @@ class JournalPlaces:
             return True
         if host == os.uname().nodename and os.path.exists(f"/proc/{pid}"):
             return False
+        if self.resumes and not self.journals():  # then nothing says which files are ours
+            return start.name.split("-")[1] == self.start.name.split("-")[1]
         return self._has_changed_only_ours(start)
 
     def _has_changed_only_ours(self, start: Path) -> bool:
@@ -154,7 +209,7 @@ class JournalPlaces:
     def clear(self, but: str = "") -> None:
         """Remove what earlier runs of this job have left. Without checkpoints, those that failed long ago."""
         name = self._job.rpartition(".")[0]
-        failed = [self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{_PASSING}")]
+        failed = [self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{PASSING}")]
         for directory in (*failed, *matching(self.directory, "start-*")):
             with suppress(OSError):
                 is_old = directory.stat().st_mtime < time.time() - ABANDONED_S
@@ -170,9 +225,19 @@ class JournalPlaces:
         for note in unneeded_words(home):
             with suppress(OSError):
                 note.unlink()
-        for directory in (self.directory, home / "undone", home / "previous", home / ENDED, home):
+        for directory in (self.directory, home / "undone", home / "previous", home / ENDED):
             with suppress(OSError):
                 directory.rmdir()
+        with suppress(OSError):
+            if os.listdir(home) == [".gitignore"]:
+                (home / ".gitignore").unlink()
+            home.rmdir()
+
+
+def starts_of_supervisor(directory: Path, supervisor_id: str) -> list[Path]:
+    """Return the starts that one ``taskgraph run`` has left among the journals of a script, the first one first."""
+    links = (one for one in matching(directory, f"start-*/{_LAUNCH}") if os.readlink(one).split()[0] == supervisor_id)
+    return sorted((one.parent for one in links), key=_began)
 
 
 def _began(start: Path) -> int:

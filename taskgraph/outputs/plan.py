@@ -2,7 +2,7 @@
 
 Rule 1: content is taken away only from a file that is the job's own, or that `outputs=` names, and only if nothing
 shows another writer. To give a file its name back takes nothing away, so that is done for any file.
-Rule 2: of the code before the loop, only changes to files that the loops change too are undone.
+Rule 2: `repeated.py` says what is undone of the code before the loop. All else that it has destroyed is salvaged.
 Rule 3: nothing is undone beneath a change that stays: one by somebody else, by `on_commit`, or one without a copy.
 Rule 4: nothing is undone above a change that stays either, if the two belong together (`consistency.py`).
 Rule 5: each file that does not come out as it was at the boundary gets a reason.
@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from taskgraph.outputs import consistency, reasons
 from taskgraph.outputs.compaction import condensed
+from taskgraph.outputs.markers import with_markers_judged
 from taskgraph.outputs.ownership import Observation, Ownership
 from taskgraph.outputs.records import (
     CHILD,
@@ -33,6 +34,7 @@ from taskgraph.outputs.records import (
     is_within,
     rebased,
 )
+from taskgraph.outputs.repeated import Entries, RepeatedCode
 
 _PASSIVE = ("emptied", "boundary", "disturbed", *NOTES, *FACTS)
 _OF_NAMES = ("removed", "rmdir", "renamed", "moved")
@@ -45,8 +47,11 @@ class Surroundings(NamedTuple):
     ----------
     status
         Returns the size and the time of a file, or None if there is none.
-    is_named, is_kept
-        Return whether `outputs=` names a path, and whether the journal still has one of its copies.
+    exists, entries
+        Return whether a name is in use, and the names in a directory.
+    is_named, is_kept, was_taken
+        Return whether `outputs=` names a path, whether the journal still has one of its copies, and whether an earlier
+        undo has taken a file away.
     is_copy, is_moved
         Whether the files have other times than the job gave them, and whether the working directory is another one.
     half_undone
@@ -56,16 +61,22 @@ class Surroundings(NamedTuple):
         processes of this launch have open.
     also_undone
         The paths for which the code before the loop is undone, beside the outputs of loops.
+    is_edited
+        Whether the program is another one than that of the steps.
     """
 
     status: consistency.Status
+    exists: Callable[[str], bool]
+    entries: Entries
     is_named: Callable[[str], bool]
     is_kept: Callable[[str], bool]
+    was_taken: Callable[[str], bool]
     is_copy: bool = False
     is_moved: bool = False
     half_undone: Collection[str] = ()
     claims: Callable[[set[str], set[str]], Mapping[str, str]] = lambda paths, held: {}
     also_undone: Collection[str] = ()
+    is_edited: bool = False
 
 
 @dataclass
@@ -77,7 +88,7 @@ class UndoPlan:
     steps
         The records to undo, in this order. Two kinds are only here: ``lift`` sets the end of a file aside, from `size`
         on, and ``land`` appends it again. In one that makes a file, `other` is the name under which it was complete,
-        and `offset` says whether it was ever used.
+        and `offset` says whether it goes even if it is empty.
     facts
         The records that stand for the old ones afterwards.
     left
@@ -85,7 +96,11 @@ class UndoPlan:
     of_threads
         The files that are cut although a thread has written them, which may lag behind the steps.
     unused
-        The records of the code before the loop that stay, and whose copies have what it has destroyed.
+        The records that are not undone, and whose copies have bytes that would be lost otherwise.
+    back, of_start
+        The paths that go back, and the files that only the code before the loop of this job writes.
+    salvaged
+        Once the plan is carried out: the paths whose old bytes are only in the stash.
     refusal
         Why no step at all is undone. Empty if they are.
     """
@@ -95,6 +110,9 @@ class UndoPlan:
     left: dict[str, str] = field(default_factory=dict)
     of_threads: set[str] = field(default_factory=set)
     unused: list[Change] = field(default_factory=list)
+    back: set[str] = field(default_factory=set)
+    of_start: set[str] = field(default_factory=set)
+    salvaged: set[str] = field(default_factory=set)
     refusal: str = ""
 
 
@@ -117,17 +135,25 @@ def plan_undo(
     found = history.disturbances(at_stake)
     held = {path for path, standing in history.after.files.items() if standing.writers}
     # A claim says more than that somebody has changed a file.
-    found |= now.claims({path for path in at_stake if found.get(path, reasons.DISTURBED) == reasons.DISTURBED}, held)
+    claims = now.claims({path for path in at_stake if found.get(path, reasons.DISTURBED) == reasons.DISTURBED}, held)
+    # To put back what the code before the loop has removed takes nothing from anybody.
+    found |= {path: why for path, why in claims.items() if path in found or now.exists(path)}
 
     stay = dict.fromkeys(paths, refusal) if refusal else _without_way_back(condensed(history.steps), now)
-    walk, plan = _walk_back(history, found, stay, now)
+    walk, plan = _walk_back(
+        history, found, dict.fromkeys(history.reoccupied, reasons.DISTURBED) | {**claims, **stay}, now
+    )
     for path, size in history.appended.items():
         if path in history.outputs and path not in walk.blocked:
             plan.steps = [Change("lift", START, "", path, size=size), *plan.steps, Change("land", START, "", path)]
             walk.block(path, reasons.COMMITTED)
 
     passing = consistency.passing(history.steps, history.has_outlasted)
+    passing -= {one.path for one in plan.steps if one.kind == "removed" and one.other}  # these come back
     plan.left = {path: why if path not in passing else "" for path, why in plan.left.items()} | cached
+    _account_for_copies(plan, history, now)
+    plan.back = history.restored - walk.blocked.keys()
+    plan.of_start = {path for path, one in history.at_failure.items() if one.is_ours and not one.is_changed}
     plan.of_threads, plan.refusal = _of_threads(history.steps, plan.steps), refusal
     plan.facts = _facts(before, history, paths, walk.blocked, now)
     return plan
@@ -140,10 +166,12 @@ class _History:
     ----------
     at_failure, after
         The standing after the steps, and after the code before the loop too.
-    outputs
-        The files whose changes by that code are undone.
+    outputs, restored
+        The files of the steps, and all paths whose changes by that code are undone.
+    reoccupied
+        The names that the steps have given up, and that somebody else uses now.
     appended
-        Those that it has changed and pending calls have then extended, with their sizes before that.
+        The files that the code has changed and pending calls have then extended, with their sizes before that.
     """
 
     def __init__(
@@ -155,17 +183,18 @@ class _History:
         *,
         is_whole: bool,
     ) -> None:
-        self.after, self._now = before.copy(), now
+        self.before, self.after, self._now = before, before.copy(), now
         self.steps = _carried_out(steps, now)
         self.judged = [(one, self.after.take(one)) for one in self.steps]
-        self.outputs = self.after.outputs(now.is_named) | before.outputs(now.is_named) | set(now.half_undone)
+        self.outputs = self.after.outputs(now.is_named) | before.outputs(now.is_named)
+        of_start = {one.path for one in self.steps if one.kind in FACTS and one.phase == START}
+        self.outputs.update(set(now.half_undone) - of_start, now.also_undone)
         for one, seen in self.judged:
             if seen.standing.is_ours and one.phase != START:
                 self.outputs.update(one.paths)
         starts = [_carried_out(one, now) for one in starts]
         start = [record for one in starts for record in one]
-        self.outputs.update(now.also_undone)
-        _add_other_names(self.outputs, start)
+        self.reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else set()
         half_undone = set(now.half_undone)
         for path in list(self.after.files):
             if not is_whole or (half_undone and not half_undone.isdisjoint(_with_parents(path))):
@@ -173,10 +202,18 @@ class _History:
         self.at_failure = dict(self.after.files)
         self._found_by_start = self.at_failure.keys() & {one.paths[-1] for one in start if one.kind not in MAKES}
         self.appended = _appended_by_calls(start)
+        starts = [
+            condensed([one._replace(phase=START) if one.path in self.appended else one for one in records])
+            for records in starts
+        ]
         for records in starts or [[]]:
             self.after.end_launch()
-            for one in condensed([one._replace(phase=START) if one.path in self.appended else one for one in records]):
-                self.judged.append((one, self.after.take(one, is_copy=now.is_copy)))
+            self.judged += [(one, self.after.take(one, is_copy=now.is_copy)) for one in records]
+        self._code = code = RepeatedCode(starts, now.exists, now.entries)
+        self.outputs = code.with_other_names(self.outputs)
+        put_back = code.with_other_names(code.to_put_back(self.at_failure, is_edited=now.is_edited))
+        added = () if now.is_edited else code.added_to_outputs(before.files)
+        self.restored = {*self.outputs, *put_back, *(path for path in added if not self.after.of(path).writers)}
 
     def has_outlasted(self, path: str) -> bool:
         """Return whether a file was there when the steps ended."""
@@ -185,7 +222,9 @@ class _History:
 
     def may_undo(self, record: Change) -> bool:
         """Return False for a record that no plan undoes."""
-        return record.kind != "boundary" and (record.phase != START or _concerns(record, self.outputs))
+        if record.phase == START:
+            return self._code.is_undone(record, self.outputs, self.restored)
+        return record.kind != "boundary"
 
     def disturbances(self, touched: Collection[str]) -> dict[str, str]:
         """Compare the outputs with how the job has left them. To add to one that no undo touches needs no word."""
@@ -217,7 +256,12 @@ def _walk_back(
         backwards = (pair for pair in reversed(history.judged) if history.may_undo(pair[0]))
         undone = [record for record, seen in backwards if walk.undoes(record, seen)][::-1]
         # What the code before the loop has done is undone in full, so the steps find the files as they have left them.
-        of_steps = _with_final_names(_with_used_files(condensed([one for one in undone if one.phase != START])))
+        of_steps = condensed([one for one in undone if one.phase != START])
+        of_steps, doubtful = with_markers_judged(
+            of_steps, history.steps, history.before.files, now.status, now.was_taken
+        )
+        plan.left |= dict.fromkeys(filter(now.exists, doubtful), reasons.MARKER)
+        of_steps = _with_final_names(of_steps)
         of_start = condensed([one for one in undone if one.phase == START])
         plan.steps = [one for one in reversed([*of_steps, *of_start]) if one.kind not in _PASSIVE]
         more = walk.half_replaced | consistency.parted_companions(plan.left, plan.steps)
@@ -225,6 +269,24 @@ def _walk_back(
         if more.keys() <= stay.keys():
             return walk, plan
         stay = more | stay
+
+
+def _account_for_copies(plan: UndoPlan, history: _History, now: Surroundings) -> None:
+    """List the copies that no step uses and that have to be kept, and name what was destroyed without a copy."""
+    used = {(one.other, one.at) for one in plan.steps if one.kind in WITH_COPY}
+    found: dict[str, tuple[int, int]] = {}
+    for one, _ in history.judged:
+        if one.phase == START and one.kind in FINDS:
+            found.setdefault(one.path, (one.size, one.time))
+        is_owed = one.phase == START or (one.kind == "removed" and one.path in history.reoccupied)
+        if not (is_owed and one.kind in WITH_COPY and one.offset >= 0):
+            continue
+        if one.other:
+            plan.unused += [one] * ((one.other, one.at) not in used)
+        elif one.phase == START and one.size and not plan.left.get(one.path):
+            is_changed = one.kind == "removed" or found.get(one.path) != now.status(one.path)  # or it was only mapped
+            if is_changed and not consistency.may_vanish(one.path):
+                plan.left[one.path] = reasons.LOST
 
 
 class _Walk:
@@ -286,8 +348,6 @@ class _Walk:
             self._moved |= dict.fromkeys(record.paths, why)
         if record.kind in ("removed", "renamed") and record.phase != COMMIT and record.paths[-1] in self._vacated:
             self.half_replaced[record.paths[-1]] = why
-        if record.phase == START and record.kind in WITH_COPY and record.other:
-            self._plan.unused.append(record)
 
     def _why_not(self, record: Change, seen: Observation) -> str:
         for path in record.paths:
@@ -308,7 +368,7 @@ class _Walk:
 
     def _why_not_ours(self, record: Change, seen: Observation) -> str:
         source, standing = record.paths[-1], seen.standing
-        if standing.is_ours or self._now.is_named(source) or record.kind == "unrecorded":
+        if standing.is_ours or self._now.is_named(source) or record.kind in ("unrecorded", "rmdir"):
             return ""
         if record.kind in _OF_NAMES and record.phase == LOOP:
             return ""
@@ -334,22 +394,6 @@ def _carried_out(records: Sequence[Change], now: Surroundings) -> list[Change]:
 
 def _with_parents(path: str) -> list[str]:
     return [path, *map(str, PurePosixPath(path).parents)]
-
-
-def _concerns(record: Change, paths: Collection[str]) -> bool:
-    if record.kind == "moved":
-        return any(is_within(path, record.other) for path in paths)
-    return any(path in paths for path in record.paths)
-
-
-def _add_other_names(outputs: set[str], start: Sequence[Change]) -> None:
-    """Add the names that outputs have had or got in the code before the loop, as by a backup."""
-    renames = [one for one in start if one.kind in ("renamed", "moved")]
-    for one in (*renames, *reversed(renames)):
-        if one.kind == "moved":
-            outputs |= {rebased(path, one.other, one.path) for path in outputs}
-        elif _concerns(one, outputs):
-            outputs.update(one.paths)
 
 
 def _earlier_names(paths: set[str], steps: Sequence[Change]) -> set[str]:
@@ -395,19 +439,6 @@ def _without_way_back(records: Iterable[Change], now: Surroundings) -> dict[str,
     return {path: why for one in records if (why := _why_lost(one, now)) for path in one.paths}
 
 
-def _with_used_files(records: Sequence[Change]) -> list[Change]:
-    """Give an `offset` of 1 to each record that makes a file which is more than a marker, even if it is empty now."""
-    made: dict[str, int] = {}
-    used = set()
-    for at, one in enumerate(records):
-        is_use = one.kind in ("renamed", "removed", "cut") or (one.kind in ("wrote", "left", *FINDS) and one.size)
-        if one.kind == "new":
-            made[one.path] = at
-        elif is_use or (one.kind == "wrote" and one.offset):
-            used.add(made.pop(one.paths[-1], None))
-    return [one._replace(offset=1) if at in used else one for at, one in enumerate(records)]
-
-
 def _with_final_names(records: Sequence[Change]) -> list[Change]:
     """Give each record that makes a file in a step the name that the file had in the end, if it was closed then."""
     origins: dict[str, int] = {}
@@ -439,6 +470,7 @@ def _facts(
 ) -> list[Change]:
     """Return records that say whose the files are after the undo."""
     facts, outputs = [], history.outputs
+    of_steps = {path for one in history.steps for path in one.paths}
     earlier = before.files.keys() if now.is_copy else before.files.keys() & _earlier_names(paths, history.steps)
     for path in sorted(paths | earlier | set(blocked)):
         if why := blocked.get(path, ""):
@@ -446,12 +478,14 @@ def _facts(
             if why in (reasons.DISTURBED, reasons.OTHER_JOB):
                 standing = standing.disturbed(reasons.DISTURBED, 0, 0)
         else:
-            standing = history.after.of(path) if path in paths and path not in outputs else before.of(path)
+            standing = history.after.of(path) if path in paths and path not in history.restored else before.of(path)
         phase = COMMIT if why else LOOP if path in outputs else START
         if standing.is_ours:
             facts.append(Change("ours", phase, "", path, why))
         elif standing.is_shared:
             facts.append(Change("shared", phase, "", path, why or standing.why_shared))
+        elif not why and path in history.restored and path not in outputs and path not in of_steps:
+            continue  # it is only put back, so what is known of it still holds, such as that a child has made it
         elif why or path in before.files:  # what stays now also stays when the job goes further back
             facts.append(Change("gone", COMMIT if why else LOOP, "", path, why))
     return facts

@@ -6,6 +6,7 @@ from __future__ import annotations
 FOREIGN = "they were there before the job, and may belong to others too; if they do not, list them in outputs="
 DISTURBED = "somebody else has changed them"
 OTHER_JOB = "another job in this directory writes them too"
+UNREAD = "another job in this directory may write them too, and its journal cannot be read"
 LOCKED = "another process has locked them"
 CHILD = "a child process has changed them; if they belong to this job, list them in outputs="
 CACHE = "they lie in a cache, which others may use"
@@ -16,6 +17,7 @@ TEMPORARY = "they were there before the job, in a temporary or system directory;
 # They are not as the job has left them.
 MISSING = "they were missing at a resume: somebody has moved, compressed or removed them"
 SHORTER = "they are shorter than the job has left them: they were edited, or a lost host had not written them out"
+MARKER = "they are empty, and the job has failed again after an undo took them away; steps that look for them may skip"
 
 # The journal does not have the way back.
 LOST = "the journal has no copy of their old content: that needs room on the disk, and within outputs_limit_mb="
@@ -29,6 +31,9 @@ UNSEEN = "their changes were not seen, since the library of the journal was not 
 
 WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
 """Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
+
+# The repeated code has changed them, and that stays.
+REPEATED = "the code before the loop has removed or overwritten them again; their old content is in undone/"
 
 # Found while the job runs.
 PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"

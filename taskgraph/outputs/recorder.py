@@ -53,7 +53,7 @@ class _Settings(ctypes.Structure):
     is_relaunch
         Whether the code before the loop finds the work of an unfinished job.
     loop, step
-        The `Progress` by which the current steps are over.
+        The `Progress` by which the current steps are over. In the code between loops of a relaunch, `step` is 1.
     root, previous, scope
         The working directory, the directory of a `PreviousRun`, and the rules of `scope.py`.
     """
@@ -119,10 +119,16 @@ class FileRecorder:
     def record_start(self, directory: Path | None) -> None:
         """Record the code before the loop. Without a directory nothing is kept, and the records stay in memory."""
         self._library.tg_journal_forget()
-        if directory is None:
-            self._notes = self._library.tg_journal_make_memory()
+        if self._notes >= 0:
+            os.close(self._notes)
+        self._notes = self._library.tg_journal_make_memory() if directory is None else -1
         self.settings.directory = os.fsencode(directory or _name_of(self._notes))
         self.settings.phase = ord(_NOTES if directory is None else START)
+
+    @property
+    def keeps_start(self) -> bool:
+        """Whether the code before the loop has been recorded with copies."""
+        return self._notes < 0
 
     def records_of_start(self) -> list[Change]:
         """Return what this process and its children have recorded of the code before the loop."""
@@ -213,8 +219,13 @@ class FileRecorder:
     def _opening(self, path: str | bytes, flags: int) -> None:
         found = ctypes.create_string_buffer(_PATH_MAX)
         _check(self._library.tg_journal_opening(os.fsencode(path), flags, found), path)
-        if found.value and self.settings.phase == ord(LOOP):
+        if found.value and self.settings.phase in (ord(LOOP), ord(START)):
             self._open[found.value] += 1
+
+
+def is_child_of_rank() -> bool:
+    """Return whether the library of this process records for a rank that has started it. Ask before `FileRecorder`."""
+    return _FOR_CHILDREN in os.environ
 
 
 def _check(error: int, path: str | bytes) -> None:

@@ -6,14 +6,16 @@ import json
 import logging
 import os
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.notices import say
 from taskgraph.outputs import reasons
 from taskgraph.outputs.journal import FileJournal
+from taskgraph.outputs.logs import ChangeLogs
 from taskgraph.outputs.plan import UndoPlan
+from taskgraph.outputs.records import START
 
 _SHOWN = 5
 
@@ -46,7 +48,7 @@ class FileReport:
         files = {shown(path): why for path, why in files.items() if why}
         for why in dict.fromkeys(files.values()):
             paths = listed(path for path in files if files[path] == why)
-            if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED):
+            if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED, reasons.REPEATED):
                 self.warn(f"these files may differ from those of an undisturbed run: {paths} ({why})")
             else:
                 self.warn(f"these files are not rolled back, and may differ from an undisturbed run: {paths} ({why})")
@@ -73,7 +75,7 @@ class FileReport:
 
 def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
     try:
-        directory.mkdir(0o700, parents=True, exist_ok=True)
+        ChangeLogs(directory).make_directory()
         (directory / f"differ.{secrets.token_hex(4)}").write_text(json.dumps(files))
     except OSError:
         return False
@@ -81,7 +83,7 @@ def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
 
 
 def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
-    """Name the files that have gone back."""
+    """Name the files that have gone back, and those that the code before the loop has only written anew."""
     steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
     named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others get a warning
     newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
@@ -90,7 +92,20 @@ def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
     if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
         stash = journal.stash.directory
         kept = f"; the removed content is in {shown(stash)}" if stash.exists() else ""
-        say(f"undid the later changes to {listed(undone)}{kept}")
+        made = (one.path for one in plan.steps if one.kind == "new" and one.phase != START and not one.offset)
+        markers = [path for path in made if path not in gone and newest[path] == "new" and not plan.left.get(path)]
+        stay = f". The empty file {listed(markers)} stays, since the job has failed right after making it"
+        say(f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}")
+    tell_of_salvage(plan.salvaged & plan.of_start, journal)
+
+
+def tell_of_salvage(paths: Collection[str], journal: FileJournal) -> None:
+    """Say where the old content of some files is, which the job does not need."""
+    if paths:
+        say(
+            f"the code before the loop has run again, and has replaced or removed {listed(paths)}; the old content is "
+            f"in {shown(journal.stash.directory)}"
+        )
 
 
 def listed(paths: Iterable[str]) -> str:

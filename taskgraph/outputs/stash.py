@@ -27,17 +27,34 @@ class Stash:
 
     def place(self, path: Path, offset: int = 0) -> Path:
         """Return a free name for a part of a file."""
-        place = self.mirror(path).with_name(f"{path.name[:200]}@{offset}")
+        place = self._first_place(path, offset)
         place.parent.mkdir(parents=True, exist_ok=True)
         while os.path.lexists(place):
             place = place.with_name(f"{place.name}~")
         return place
+
+    def _first_place(self, path: Path, offset: int) -> Path:
+        return self.mirror(path).with_name(f"{path.name[:200]}@{offset}")
 
     def keep(self, path: Path, offset: int, size: int) -> None:
         """Copy a part of a file, as far as it exists."""
         if min(size, path.stat().st_size - offset) > 0:
             with opened(path) as file, self.place(path, offset).open("wb") as copy:
                 copy_bytes(file, offset, copy, 0, size)
+
+    def has_file(self, path: Path) -> bool:
+        """Return whether the beginning of a file is here."""
+        return os.path.lexists(self._first_place(path, 0))
+
+    def is_needed(self, place: Path, path: Path, offset: int) -> bool:
+        """Remove a part if its file has the same bytes. Return whether it is still here."""
+        if _has(path, str(offset), place):
+            place.unlink()
+            with suppress(OSError):
+                while (place := place.parent).is_relative_to(self.directory):
+                    place.rmdir()
+            return False
+        return os.path.lexists(place)
 
     def clear_out(self) -> set[Path]:
         """Remove what the job has written again. Return the files of which something remains."""
@@ -58,6 +75,10 @@ class Stash:
 
 def _has(path: Path, offset: str, part: Path) -> bool:
     try:
+        if part.is_symlink():
+            return os.readlink(part) == os.readlink(path)
+        if not path.is_file():  # to open a pipe would wait for its writer
+            return False
         with opened(path) as file, part.open("rb") as other:
             file.seek(int(offset))
             return all(file.read(len(chunk)) == chunk for chunk in iter(lambda: other.read(CHUNK), b""))

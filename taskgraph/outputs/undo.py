@@ -10,9 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from taskgraph.outputs import reasons
+from taskgraph.outputs import consistency, reasons
 from taskgraph.outputs.locks import opened
 from taskgraph.outputs.records import START, Change
+from taskgraph.outputs.salvage import Salvage
 from taskgraph.outputs.stash import CHUNK, Stash, copy_bytes
 
 _FINGERPRINT = 256
@@ -29,6 +30,8 @@ class Undoer(NamedTuple):
     ----------
     root, journals
         The directories to which the paths of the program and the names of copies are relative.
+    salvage
+        Takes the files that cannot get their old names.
     pinned
         Files that a process has mapped, or cannot close. They get the old content, and keep their inode.
     on_complete
@@ -36,14 +39,19 @@ class Undoer(NamedTuple):
     as_found
         Whether the job does not go on. Then no program writes again what the code before the loop has written, and the
         files need their old times: the journal would take a later one for the sign of another writer.
+    keeps_all
+        Whether the code before the loop of an earlier launch is undone too. What that has written is older than this
+        resume, and somebody may have added to it since.
     """
 
     root: Path
     journals: Path
     stash: Stash
+    salvage: Salvage
     pinned: Container[Path] = ()
     on_complete: Callable[[Change, Path], None] = lambda step, place: None
     as_found: bool = False
+    keeps_all: bool = False
 
     def undo(self, step: Change) -> None:
         """Undo one change.
@@ -53,6 +61,8 @@ class Undoer(NamedTuple):
         StepRefused, OSError
         """
         path, copy, is_precious = self.root / step.path, self.journals / step.other, self._is_precious(step)
+        if step.kind == "bytes" and consistency.is_companion(step.path) and not os.path.lexists(path):
+            path.touch()  # SQLite has removed it unseen, as without the preloaded library. Then the copy has all of it
         match step.kind:
             case "open" | "size" | "rewrite" if step.offset >= 0 and _is_file(path):
                 self._cut(path, step)
@@ -65,14 +75,14 @@ class Undoer(NamedTuple):
                 with copy.open("rb") as old, opened(path, writes=True) as file:
                     copy_bytes(old, step.at, file, step.offset, step.size)
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
-                if not is_precious or (self.as_found and not path.lstat().st_size):
+                if step.phase == START and not (is_precious and path.lstat().st_size):
                     path.unlink()
-                elif step.kind == "made" or step.offset or path.lstat().st_size:  # else it is a marker, as of a failure
+                elif step.kind == "made" or step.offset or path.lstat().st_size:  # else `markers.py` lets it stay
                     self._take_away(path, step)
             case "removed" if step.other and os.path.lexists(copy):
-                self._put(copy, path)
+                self._put(copy, path, is_precious=is_precious)
             case "renamed" | "moved" if os.path.lexists(path):
-                self._merge(path, self.root / step.other)
+                self._merge(path, self.root / step.other, step)
             case "mkdir":
                 with suppress(OSError):  # something in it stays
                     path.rmdir()
@@ -85,18 +95,9 @@ class Undoer(NamedTuple):
             case "land":
                 _land(copy, path)
 
-    def keep_copy(self, step: Change) -> None:
-        """Move the old content of a step that is not undone into the stash, before its journal is cleared."""
-        path, copy = self.root / step.path, self.journals / step.other
-        if step.kind == "removed" and os.path.lexists(copy):
-            shutil.move(copy, self.stash.place(path))
-        elif step.kind == "bytes" and copy.is_file():
-            with copy.open("rb") as old, self.stash.place(path, step.offset).open("wb") as part:
-                copy_bytes(old, step.at, part, 0, step.size)
-
     def _is_precious(self, step: Change) -> bool:
         """Return whether what a step takes away goes to the stash."""
-        return step.phase != START or self.as_found
+        return step.phase != START or self.as_found or self.keeps_all
 
     def _cut(self, path: Path, step: Change) -> None:
         size = path.stat().st_size
@@ -118,11 +119,13 @@ class Undoer(NamedTuple):
             self.on_complete(step, place)
         shutil.move(path, place)
 
-    def _put(self, source: Path, path: Path) -> None:
+    def _put(self, source: Path, path: Path, *, is_precious: bool) -> None:
         """Give a file a name, in place of the one that has it."""
         if os.path.lexists(path) and os.path.samestat(source.lstat(), path.lstat()):
             source.unlink()  # the process died before it removed the file
         elif path in self.pinned and _is_file(path):
+            if is_precious:
+                self.stash.keep(path, 0, path.stat().st_size)
             with source.open("rb") as old, opened(path, writes=True) as file:
                 shutil.copyfileobj(old, file, CHUNK)
                 file.truncate()
@@ -133,16 +136,19 @@ class Undoer(NamedTuple):
             path.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(source, path)
 
-    def _merge(self, source: Path, target: Path) -> None:
+    def _merge(self, source: Path, target: Path, step: Change) -> None:
         """Give a file or directory its old name. If a new directory has that, move what is missing there."""
-        is_marker = _is_file(target) and not target.stat().st_size  # a later step has made it, and died before it wrote
+        # A later step has made it, and died before it wrote.
+        is_marker = step.phase != START and _is_file(target) and not target.stat().st_size
         if not os.path.lexists(target) or target in self.pinned or is_marker:
-            self._put(source, target)
+            self._put(source, target, is_precious=self._is_precious(step))
         elif source.is_dir() and target.is_dir() and not source.is_symlink():
             for one in list(source.iterdir()):
-                self._merge(one, target / one.name)
+                self._merge(one, target / one.name, step)
             with suppress(OSError):
                 source.rmdir()
+        elif step.phase == START and step.kind == "moved":  # the code has just made a file of this name
+            self.salvage.keep_file(source, target)
 
 
 def fingerprint(file: BinaryIO, size: int) -> int:

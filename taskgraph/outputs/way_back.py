@@ -38,6 +38,8 @@ class UndoOutcome(NamedTuple):
         Those of the files that it has looked at which are the job's own, and those of them that have gone back.
     of_threads
         As in `UndoPlan`.
+    salvaged
+        The files of others, or of the steps, whose old bytes are only in the stash.
     """
 
     is_complete: bool = False
@@ -45,6 +47,7 @@ class UndoOutcome(NamedTuple):
     ours: Collection[str] = ()
     undone: Collection[str] = ()
     of_threads: Collection[str] = ()
+    salvaged: Collection[str] = ()
 
 
 def go_back(
@@ -57,6 +60,7 @@ def go_back(
     UsageError
         There is no room for that. The next launch goes on where this one has stopped.
     """
+    is_complete = not journal.was_lost
     try:
         plan = journal.go_back(to, places.starts(), is_named, launch)
     except (DamagedJournal, OSError) as error:
@@ -82,7 +86,10 @@ def go_back(
     }
     ours = {str(journal.root / one.path): one.phase for one in plan.facts if one.kind == "ours"}
     undone = [path for path, phase in ours.items() if phase == LOOP]
-    return UndoOutcome(True, left, list(ours), undone, [str(journal.root / path) for path in plan.of_threads])
+    of_threads = [str(journal.root / path) for path in plan.of_threads]
+    unnamed = (path for path in plan.salvaged - plan.of_start if not plan.left.get(path))
+    salvaged = [str(journal.root / path) for path in unnamed]
+    return UndoOutcome(is_complete, left, list(ours), undone, of_threads, salvaged)
 
 
 def go_back_early(

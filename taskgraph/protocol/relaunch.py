@@ -79,12 +79,16 @@ class Wish:
 
 
 class HostFailure(NamedTuple):
-    """An exception that may be the fault of its host: that of a device, or any before the loop of a relaunch."""
+    """An exception that may be the fault of its host: that of a device, or any before the loop of a relaunch.
+
+    With `is_of_program` it is not: the code before the loop cannot run twice, and `why` says what to change.
+    """
 
     host: Host
     why: str
     is_of_device: bool
     time: float = 0.0
+    is_of_program: bool = False
 
     def __str__(self) -> str:
         return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} has failed with {self.why}"
@@ -211,6 +215,8 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
         return Done(_status_of_program(last))
     if last.interrupted:
         return GiveUp(128 + last.interrupted, f"ended by signal {last.interrupted}")
+    if last.failure is not None and last.failure.is_of_program:
+        return GiveUp(_failure(last), last.failure.why)
     if last.lost_host and len(attempts) <= min(limit, ATTEMPTS - 1):
         return Relaunch("a host is gone")
     ended_early = not (last.reached or last.hung or last.failure or _is_signal_status(last.status))

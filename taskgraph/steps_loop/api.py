@@ -30,6 +30,7 @@ from taskgraph.state.register import Marker
 from taskgraph.state.zeros import Zeros
 from taskgraph.steps_loop.already_finished import end_program, finished_run
 from taskgraph.steps_loop.counters import STEP, Counter, counter_of
+from taskgraph.steps_loop.failure import explain_early_failure
 from taskgraph.steps_loop.items import Items, items_of
 from taskgraph.steps_loop.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.steps_loop.loop import Loop
@@ -109,6 +110,7 @@ _process = _Process()
 _process.files.listen()
 listeners.append(_process.files.hear)
 atexit.register(_process.files.leave_at_exit)
+explain_early_failure(_process.files)
 atexit.register(_process.make_calls)
 
 

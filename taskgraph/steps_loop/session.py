@@ -517,7 +517,9 @@ class Session:
                 self._stop(waits=not status)
             if status:
                 self.files.leave()
-                self._engine.call(partial(fail, self._engine, self.job.config, status))
+                self._engine.call(
+                    partial(fail, self._engine, self.job.config, status, is_repeated=self.saved is not None)
+                )
             if self.saved is not None:
                 self._engine.call(partial(_raise, UsageError(_ENDED_EARLY)))
             with suppress(UsageError):

@@ -9,6 +9,7 @@ all that the neighbours have written, and it judges the tree after each resume a
 """
 
 import dataclasses
+import gc
 import gzip
 import os
 import random
@@ -43,10 +44,11 @@ def meet(place, number):
     return number
 
 
-def begin(name, arguments, before_the_loop, *, resumes):
+def begin(name, arguments, before_the_loop, *, resumes, attempt=0):
     """Do what a rank does up to its loop. Return its files, and what the code before the loop returns."""
     sys.argv[1:] = arguments
-    os.environ["TASKGRAPH_SUPERVISED"] = supervised = f"0{'+' * resumes}:{ord(name):013x}:/nowhere"
+    os.environ["TASKGRAPH_SUPERVISED"] = supervised = f"{attempt}{'+' * resumes}:{ord(name):013x}:/nowhere"
+    os.environ.pop("TG_JOURNAL", None)  # the model has imported taskgraph too, but a life is not its child
     files = OutputFiles()
     files.listen()
     audit.listeners[:] = [files.hear]
@@ -389,6 +391,7 @@ def judge(seed, home, has_disk):
 
 if __name__ == "__main__":
     trimming.WORK_PER_COST = 0
+    gc.freeze()  # each life looks through all objects for open files
     first, last, *has_disk = sys.argv[1:]
     for seed in range(int(first), int(last)):
         judge(seed, Path(os.environ["TMPDIR"], str(seed)).resolve(), bool(has_disk))

@@ -4,6 +4,7 @@ Each life of a job is a forked process that takes the place of a rank. Its snaps
 """
 
 import ctypes
+import gc
 import mmap
 import os
 import pickle
@@ -168,6 +169,7 @@ def is_right(seed, home):
 
 if __name__ == "__main__":
     trimming.WORK_PER_COST = 0
+    gc.freeze()  # each life looks through all objects for open files
     scratch = Path(os.environ["TMPDIR"]).resolve()
     for seed in range(int(sys.argv[1]), int(sys.argv[2])):
         if is_right(seed, scratch / str(seed)):

@@ -11,6 +11,7 @@ import pytest
 
 from taskgraph.config import Config
 from taskgraph.engine.host.stale_runs import in_use
+from taskgraph.outputs import reasons
 from taskgraph.outputs.claims import ENDED, claims
 from taskgraph.outputs.places import JournalPlaces
 from taskgraph.system.listing import matching
@@ -59,14 +60,15 @@ def test_the_directory_of_a_host_that_is_just_being_removed_is_not_in_use(tmp_pa
     assert not in_use(tmp_path / "host")
 
 
-def test_a_disk_that_fails_is_not_taken_for_the_absence_of_other_jobs(places, monkeypatch):
+@pytest.mark.parametrize("function", ["scandir", "listdir"])
+def test_a_disk_that_fails_is_not_taken_for_the_absence_of_other_jobs(places, monkeypatch, function):
     def failing(path):
         raise OSError(errno.EIO, "the disk fails")
 
+    (places.directory / "other.2-2-2").mkdir()
     with monkeypatch.context() as patch:
-        patch.setattr(os, "scandir", failing)
-        with pytest.raises(OSError, match="the disk fails"):
-            claims(places.directory / "job.1-1-1", 1, {"log.txt"}, set())
+        patch.setattr(os, function, failing)
+        assert claims(places.directory / "job.1-1-1", 1, {"log.txt"}, set()) == {"log.txt": reasons.UNREAD}
 
 
 @pytest.mark.parametrize("pattern", ["*", "of-*/*", "*/*", "none/*"])

@@ -216,10 +216,12 @@ int mkdirat(int at, const char *path, mode_t mode) {
 }
 int link(const char *from, const char *to) { CHANGING(before_make, NEXT(link)(from, to), AT_FDCWD, to, false) }
 int symlink(const char *from, const char *to) { CHANGING(before_make, NEXT(symlink)(from, to), AT_FDCWD, to, false) }
-int unlink(const char *path) { CHANGING(before_remove, NEXT(unlink)(path), AT_FDCWD, path) }
-int unlinkat(int at, const char *path, int flags) { CHANGING(before_remove, NEXT(unlinkat)(at, path, flags), at, path) }
-int rmdir(const char *path) { CHANGING(before_remove, NEXT(rmdir)(path), AT_FDCWD, path) }
-int remove(const char *path) { CHANGING(before_remove, NEXT(remove)(path), AT_FDCWD, path) }
+int unlink(const char *path) { CHANGING(before_remove, NEXT(unlink)(path), AT_FDCWD, path, true) }
+int unlinkat(int at, const char *path, int flags) {
+    CHANGING(before_remove, NEXT(unlinkat)(at, path, flags), at, path, !flags)
+}
+int rmdir(const char *path) { CHANGING(before_remove, NEXT(rmdir)(path), AT_FDCWD, path, false) }
+int remove(const char *path) { CHANGING(before_remove, NEXT(remove)(path), AT_FDCWD, path, true) }
 
 int linkat(int from_at, const char *from, int at, const char *to, int flags) {
     CHANGING(before_make, NEXT(linkat)(from_at, from, at, to, flags), at, to, false)

@@ -19,6 +19,7 @@
 #endif
 
 enum { BLOCK = 4096, FILES = 1024, READERS = 256, FINGERPRINT = 256, MOST_RESERVE = 1 << 30 };
+enum { MOST_OF_OTHERS = 64 << 20 };
 #define TICK_NS 20000000 /* the kernel gives files the time of its last tick */
 
 static File files[FILES];
@@ -269,7 +270,9 @@ bool keep_range(File *file, int fd, const char *path, off_t offset, size_t lengt
         if (block == first) continue;
         if (!path && !(path_of(fd, found) && is_followed(path = found))) return true;
         off_t from = first * BLOCK, to = block * BLOCK < file->size ? block * BLOCK : file->size;
-        if (is_undone(path) && (is_replaced || scope_of(path) == NAMED || !is_older(file, fd)))
+        /* A relaunch keeps the bytes of others too. But a huge range is an input that it maps, and hardly writes. */
+        bool is_owed = is_only_copy() && to - from <= MOST_OF_OTHERS;
+        if (is_undone(path) && (is_replaced || is_owed || scope_of(path) == NAMED || !is_older(file, fd)))
             is_whole &= keep_bytes(fd, path, from, to);
         else record((Record){"bytes", path, .size = to - from, .offset = from, .at = NOT_NEEDED});
         if (!is_whole && is_only_copy()) return false;
@@ -306,15 +309,26 @@ static Record removal(const char *path, const struct stat *status, const char *n
                     status->st_mtim.tv_sec * 1000000000LL + status->st_mtim.tv_nsec};
 }
 
+/* Where hard links are not allowed, a relaunch moves the file away, and leaves an empty one to be unlinked. */
+static bool move_into_journal(const char *path, const struct stat *status, const char *name) {
+    if (!record(removal(path, status, name))) return false;
+    if (rename(path, in_journal(name))) return record((Record){"failed", path, .offset = 1}), false;
+    close(open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600));
+    return true;
+}
+
 /* The file is about to lose its name. A hard link keeps it; on another file system it takes a copy.
- * Return whether that is recorded. */
-bool keep_file(const char *path, const struct stat *status) {
+ * Return whether that is recorded. `is_unlinked`: the call removes a file, so it succeeds if we can rename that. */
+bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     char name[64];
     File *file = known(status->st_dev, status->st_ino);
     name_copy(name);
     bool is_needed = keeps() && !(file && file->is_new) && is_undone(path);
     bool is_kept = is_needed && afford(status->st_size);
-    is_kept = is_kept && (link_in_journal(path, name) || copy_into_journal(path, status, name));
+    if (is_kept && !link_in_journal(path, name)) {
+        if (is_unlinked && is_only_copy() && errno != EXDEV && move_into_journal(path, status, name)) return true;
+        is_kept = copy_into_journal(path, status, name);
+    }
     if (is_needed && !is_kept && is_only_copy()) return false;
     Record line = removal(path, status, is_kept ? name : "");
     line.at = is_undone(path) ? 0 : NOT_NEEDED;
@@ -322,8 +336,8 @@ bool keep_file(const char *path, const struct stat *status) {
 }
 
 /* Put an empty twin in the place of a large file that is about to be emptied. That spares two copies of it. Only
- * before the loop, where no rank has it open yet. Of several ranks that try it, the link of one succeeds, and the
- * others wait, so that all get the same file. */
+ * before the loop, where no rank has it open yet, and only in a relaunch, since the program may notice the other inode.
+ * Of several ranks that try it, the link of one succeeds, and the others wait, so that all get the same file. */
 void swap_for_empty(const char *path, struct stat *status) {
     char name[64], twin[64];
     if (status->st_nlink == 1 && status->st_uid == geteuid() && is_undone(path) && afford(status->st_size)) {

@@ -1,6 +1,7 @@
 /* Decide what each call of the program has to record. journal.h has the rules. */
 #include "journal.h"
 
+#include <ftw.h>
 #include <sys/mman.h>
 
 enum { LARGE = 1 << 20, MAPPINGS = 64 };
@@ -124,7 +125,7 @@ static bool opening(Change *change, int directory, const char *name, int flags) 
     if (!is_ordinary(&status) || (flags & O_CREAT && flags & O_EXCL) || !(flags & (O_ACCMODE | O_TRUNC))) return true;
     if (access(change->path, W_OK)) return true;
     change->is_opened = true, change->is_emptied = flags & O_TRUNC;
-    if (change->is_emptied && status.st_size >= LARGE && settings->phase == START)
+    if (change->is_emptied && status.st_size >= LARGE && settings->phase == START && settings->is_relaunch)
         swap_for_empty(change->path, &status);
     Record line = {change->is_emptied ? "rewrite" : "open", .size = status.st_size, .time = time_of(&status),
                    .at = counting};
@@ -179,31 +180,58 @@ void after_temporary_directory(const char *name) {
     leave();
 }
 
-static bool removing(Change *change) {
+static bool removing(Change *change, bool is_unlink) {
     struct stat status;
     if (lstat(change->path, &status)) return true;
     if (S_ISDIR(status.st_mode)) return announce(change, (Record){"rmdir", .offset = status.st_mode & 07777}), true;
     if (!is_ordinary(&status) && !S_ISLNK(status.st_mode)) return true;
-    bool is_recorded = keep_file(change->path, &status);
+    bool is_recorded = keep_file(change->path, &status, is_unlink);
     change->records += is_recorded;
     return is_recorded;
 }
 
-bool before_remove(Change *change, int directory, const char *path) {
+bool before_remove(Change *change, int directory, const char *path, bool is_unlink) {
     change->records = 0;
     if (!enter()) return true;
     bool is_output = place_of(directory, path, change->path) && is_followed(change->path);
-    return leave_or_refuse(!is_output || removing(change), change->path);
+    return leave_or_refuse(!is_output || removing(change, is_unlink), change->path);
+}
+
+static struct {
+    size_t source_length;
+    const char *target;
+} arrival;
+
+static int note_arrival(const char *path, const struct stat *status, int type, struct FTW *walk) {
+    char target[PATH_MAX];
+    Record line = making(S_ISDIR(status->st_mode) ? "mkdir" : "made", 0, 0);
+    line.path = target;
+    int length = snprintf(target, PATH_MAX, "%s%s", arrival.target, path + arrival.source_length);
+    if (length < PATH_MAX && is_followed(target)) record(line);
+    return 0;
+}
+
+/* A directory arrives from a place that is not followed, so all in it is new. These records are not withdrawn if the
+ * call fails. So there are none if it is going to: between two file systems, or if its target has files. */
+static void arriving(const char *source, const struct stat *status, const char *target) {
+    char parent[PATH_MAX];
+    struct stat there;
+    strrchr(strcpy(parent, target), '/')[1] = 0;
+    if (stat(parent, &there) || there.st_dev != status->st_dev || has_entries(target)) return;
+    arrival.source_length = strlen(source), arrival.target = target;
+    nftw(source, note_arrival, 16, FTW_PHYS);
 }
 
 static bool renaming(Change *change, const char *source, const struct stat *status) {
     bool was_followed = is_followed(source), stays_followed = is_followed(change->path);
     if (scope_of(change->path) == CACHE) announce(change, (Record){"cached"});
     Record line = {S_ISDIR(status->st_mode) ? "moved" : "renamed", .other = source, status->st_size, time_of(status)};
-    if (stays_followed && !removing(change)) return false;
+    if (stays_followed && !removing(change, false)) return false;
     if (was_followed && (stays_followed || S_ISDIR(status->st_mode))) return announce(change, line);
-    if (was_followed) return strcpy(change->path, source), removing(change); /* what becomes of it there is not seen */
-    if (stays_followed && !S_ISDIR(status->st_mode)) announce(change, making("made", 0, 0));
+    /* What becomes of it there is not seen. */
+    if (was_followed) return strcpy(change->path, source), removing(change, false);
+    if (stays_followed && S_ISDIR(status->st_mode)) arriving(source, status, change->path);
+    else if (stays_followed) announce(change, making("made", 0, 0));
     return true;
 }
 
@@ -478,9 +506,9 @@ int tg_journal_opening(const char *path, int flags, char *found) {
     return goes_ahead ? 0 : (after_change(&change, -1), errno);
 }
 
-int tg_journal_removing(int directory, const char *path) {
+int tg_journal_removing(int directory, const char *path, int is_unlink) {
     Change change;
-    return before_remove(&change, directory, path) ? 0 : errno;
+    return before_remove(&change, directory, path, is_unlink) ? 0 : errno;
 }
 
 int tg_journal_renaming(int from_directory, const char *from, int to_directory, const char *to) {

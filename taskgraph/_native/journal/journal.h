@@ -66,6 +66,7 @@ bool ends_with(const char *path, const char *end);
 bool path_of(int fd, char *path);
 bool real_path(int directory, const char *name, char *path);
 bool place_of(int directory, const char *name, char *path);
+bool has_entries(const char *path);
 bool is_ordinary(const struct stat *status);
 int64_t lag_ns(const char *path, dev_t device);
 
@@ -117,7 +118,7 @@ File *known(dev_t device, ino_t inode);
 File *remember(const char *path, const struct stat *status, bool is_new);
 File *file_of(const char *path, const struct stat *status);
 bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced);
-bool keep_file(const char *path, const struct stat *status);
+bool keep_file(const char *path, const struct stat *status, bool is_unlinked);
 void swap_for_empty(const char *path, struct stat *status);
 int64_t fingerprint(int fd, const char *path, off_t size);
 void close_unless_locked(int fd);
@@ -146,7 +147,7 @@ typedef struct {
 bool before_open(Change *change, int directory, const char *path, int flags, bool is_blind);
 void after_open(const Change *change, int fd);
 bool before_make(Change *change, int directory, const char *path, bool is_directory);
-bool before_remove(Change *change, int directory, const char *path);
+bool before_remove(Change *change, int directory, const char *path, bool is_unlink);
 bool before_rename(Change *change, int from_directory, const char *from, int to_directory, const char *to);
 bool before_exchange(Change *change, int from_directory, const char *from, int to_directory, const char *to);
 int after_change(const Change *change, int result);

@@ -45,9 +45,10 @@ void make_journal(void) {
 int open_in_journal(const char *name, int flags) {
     flags |= O_WRONLY | O_CREAT | O_CLOEXEC | O_NOFOLLOW;
     int fd = open(in_journal(name), flags, 0600);
-    if (fd >= 0 || errno != ENOENT) return fd;
-    make_journal();
-    return open(in_journal(name), flags, 0600);
+    /* A neighbour that ends may remove the empty parents of the journal just when we have made them. */
+    for (int tries = 0; fd < 0 && errno == ENOENT && tries < 4; tries++)
+        make_journal(), fd = open(in_journal(name), flags, 0600);
+    return fd;
 }
 
 /* A program may close descriptors that it has not opened, and then gets their numbers again. So one that we keep has a

@@ -1,6 +1,7 @@
 /* Find the path of a file, and tell whether it may be an output. */
 #include "journal.h"
 
+#include <dirent.h>
 #include <sys/vfs.h>
 
 const char *below(const char *path, const char *directory) {
@@ -60,6 +61,16 @@ bool place_of(int directory, const char *name, char *path) {
     if (!real_path(directory, !slash ? "." : *parent ? parent : "/", path)) return false;
     length = path[1] ? strlen(path) : 0;
     return snprintf(path + length, PATH_MAX - length, "/%s", last) < (int)(PATH_MAX - length);
+}
+
+/* Return false if nothing has this name, or an empty directory. */
+bool has_entries(const char *path) {
+    int count = 0;
+    DIR *directory = opendir(path);
+    if (!directory) return errno != ENOENT;
+    while (count < 3 && readdir(directory)) count++;
+    closedir(directory);
+    return count == 3; /* the first two are . and .. */
 }
 
 bool is_ordinary(const struct stat *status) {

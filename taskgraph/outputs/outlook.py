@@ -1,0 +1,93 @@
+"""Tell at the import of taskgraph whether a script without a journal is going to resume a job.
+
+Its options are not known before its loop. But by then its code may have removed the results of that job.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from enum import IntEnum, auto
+from pathlib import Path
+
+from taskgraph.checkpoints.loading import ranks_of_checkpoint
+from taskgraph.checkpoints.same_name import numbered
+from taskgraph.config import from_environment
+from taskgraph.errors import TaskgraphError
+from taskgraph.state.origin import is_of_program, own_work
+from taskgraph.system.driver_source import shown_config, shows_steps
+from taskgraph.system.supervised import SupervisedAttempt
+
+_USES_STEPS = re.compile(r"\b(tg|taskgraph)\.(steps|protect)\b|from taskgraph import .*\b(steps|protect)\b")
+_USES_OTHERS = re.compile(r"\b(tg|taskgraph)\.(run|Job)\b|from taskgraph import .*\b(run|Job)\b")
+_CHECKPOINT = re.compile(r"""\bcheckpoint=(?:["']([^"'\\]+)["']\s*[,)])?""")
+
+
+class Outlook(IntEnum):
+    """What a launch is going to do."""
+
+    STARTS = auto()
+    MAY_RESUME = auto()
+    RESUMES = auto()
+
+
+def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
+    """Return what is known. A first launch, which most are, pays only for a look at the text of its script.
+
+    `is_child` says that a rank has started this process, which has then inherited the variables of that rank.
+    """
+    attempt = SupervisedAttempt.of(from_environment("supervised", environ))
+    with own_work():
+        if attempt is not None and attempt.has_state and not is_child:
+            return Outlook.RESUMES
+        text = _importing_source()
+        uses_steps = _USES_STEPS.search(text) is not None
+
+        def shows_loop() -> bool:
+            return uses_steps or (not _USES_OTHERS.search(text) and shows_steps(sys.orig_argv))
+
+        if attempt is not None and attempt.number and shows_loop():
+            return Outlook.RESUMES
+        if from_environment("resume", environ) == "never":
+            return Outlook.STARTS
+        places = [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+        if not any(map(_has_entries, places)):
+            is_unknown = any(not place or "://" in place for place in places)  # it is computed, or far away
+            return Outlook.MAY_RESUME if is_unknown and uses_steps else Outlook.STARTS
+        return _of_checkpoints(environ) if shows_loop() else Outlook.STARTS
+
+
+def is_worker() -> bool:
+    """Return whether this process is a new interpreter that `multiprocessing` has started."""
+    return "-c" in sys.orig_argv and any("from multiprocessing." in word for word in sys.orig_argv)
+
+
+def _importing_source() -> str:
+    """Return the text of the program's modules that are waiting for the import of taskgraph."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    texts = []
+    for name in {one.f_code.co_filename for one in frames if is_of_program(one.f_globals.get("__name__"))}:
+        with suppress(OSError):
+            texts.append(Path(name).read_text(errors="replace"))
+    return "\n".join(texts)
+
+
+def _has_entries(place: str) -> bool:
+    with suppress(OSError), os.scandir(os.path.expanduser(os.path.expandvars(place))) as entries:
+        return any(entries)
+    return False
+
+
+def _of_checkpoints(environ: Mapping[str, str]) -> Outlook:
+    if (config := shown_config(sys.orig_argv, environ)) is None:
+        return Outlook.MAY_RESUME
+    try:
+        ranks = ranks_of_checkpoint(numbered(replace(config, other_ranks=True, checkpoint_timeout_s=0)))
+    except TaskgraphError:  # the job says what is wrong
+        return Outlook.MAY_RESUME
+    return Outlook.STARTS if ranks is None else Outlook.RESUMES
