@@ -194,13 +194,17 @@ class _History:
                 self.outputs.update(one.paths)
         starts = [_carried_out(one, now) for one in starts]
         start = [record for one in starts for record in one]
-        self.reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else set()
         half_undone = set(now.half_undone)
+        reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else ()
+        # The records of the later steps that have used a name again are gone if their undo was killed.
+        self.reoccupied = {path for path in reoccupied if half_undone.isdisjoint(_with_parents(path))}
         for path in list(self.after.files):
             if not is_whole or (half_undone and not half_undone.isdisjoint(_with_parents(path))):
                 self.after.forget_state(path)
         self.at_failure = dict(self.after.files)
         self._found_by_start = self.at_failure.keys() & {one.paths[-1] for one in start if one.kind not in MAKES}
+        for move in {one.other for one in start if one.kind == "moved"}:
+            self._found_by_start |= {path for path in self.at_failure if is_within(path, move)}
         self.appended = _appended_by_calls(start)
         starts = [
             condensed([one._replace(phase=START) if one.path in self.appended else one for one in records])

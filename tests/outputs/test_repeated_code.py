@@ -192,3 +192,11 @@ def test_a_script_that_exits_because_its_directory_exists_is_told_so_at_the_firs
     done = run(write(tmp_path, source), ranks=1)
     assert (done.status, done.stderr.count("launching it again")) == (1, 1), done
     assert "of script.py cannot run twice" in done.stderr
+
+
+@pytest.mark.soak
+def test_what_a_child_has_made_in_an_undone_step_is_named_although_its_directory_was_renamed(tmp_path):
+    before = "    os.path.exists('frames') and os.rename('frames', 'old')\n    os.mkdir('frames')"
+    done = resumed(failed_in_step_5(tmp_path, BY_CHILD, before, **PRELOADED), **PRELOADED)
+    assert tree(tmp_path / "frames") == ALL_FRAMES
+    assert is_named(done, "frames/5", reasons.CHILD)
