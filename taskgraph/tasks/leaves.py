@@ -46,7 +46,7 @@ class PackedLeaf(NamedTuple):
     Attributes
     ----------
     kind
-        The dtype of a NumPy array, or an object of an adapter such as `taskgraph.graph.adapters.torch.TensorKind`.
+        The dtype of a NumPy array, or an object of an adapter such as `taskgraph.graph.adapters.torch.TensorDtype`.
     order
         Its axes in memory, from the slowest to the fastest.
     """

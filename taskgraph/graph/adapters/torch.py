@@ -42,7 +42,7 @@ def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
     return getattr(left, ufunc.__name__)(right)
 
 
-class TensorKind(NamedTuple):
+class TensorDtype(NamedTuple):
     """Tensors of one dtype, while they are summed in pieces (`taskgraph._native.packing`).
 
     NumPy lacks some dtypes of PyTorch, such as bfloat16. So the pieces are arrays of integers of the same size.
@@ -73,7 +73,7 @@ class TensorKind(NamedTuple):
         return _rebuild(flat.view(np.uint8), self.tensor_dtype, dense_shape, list(order), "cpu", False, False)
 
 
-def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorKind, tuple[int, ...]] | None:
+def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorDtype, tuple[int, ...]] | None:
     """Return the kind of a tensor and the order of its axes, or None if pieces might give other bits than the whole.
 
     The maximum of 0.0 and -0.0 depends on whether an item is in the vectorized part of a loop, and the sum of a GPU
@@ -83,7 +83,7 @@ def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorKind, tuple[int, ...]]
         return None
     if tensor.device.type != "cpu" or tensor.is_complex() or tensor.dtype is torch.bool or not tensor.numel():
         return None
-    return TensorKind(tensor.dtype), tuple(_order_in_memory(tensor))
+    return TensorDtype(tensor.dtype), tuple(_order_in_memory(tensor))
 
 
 def _is_plain(tensor: Any) -> bool:
