@@ -23,6 +23,7 @@ from taskgraph.testing import mpirun
 
 ROUNDS = 3
 TWO_HOSTS = {"backups": 1, "ranks_per_host": 1}
+AHEAD = {"lookahead": 64}
 TCP = {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
 
 
@@ -39,6 +40,8 @@ def rows_in_memory(comm):
     yield Row("epoch", "64 bytes between two tasks", ring(comm, 1), 50_000)
     yield Row("epoch_on_commit", "... and a call of on_commit", ring(comm, 1, calls=True), 50_000)
     yield Row("epoch_backup", "... with a backup", ring(comm, 1), 30_000, TWO_HOSTS)
+    yield Row("epoch_ahead", "... with a lookahead", ring(comm, 1), 50_000, AHEAD)
+    yield Row("epoch_ahead_backup", "... with a lookahead and a backup", ring(comm, 1), 50_000, AHEAD | TWO_HOSTS)
     yield Row("epoch_lists", "... with channels named by lists", ring(comm, 1, lists=True), 50_000)
     yield Row("epoch_rng", "... with ctx.rng", ring(comm, 1, draws=True), 50_000)
     yield Row("tasks", "64 bytes between 256 tasks on each rank", ring(comm, 256), 1500)

@@ -125,6 +125,9 @@ class Config:
     """``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait."""
     balance: int = 0
     """1: a graph measures its tasks, and moves them to other ranks when that pays."""
+    lookahead: int = 0
+    """How many epochs a rank of a graph may run ahead of the last commit, 0 to 1,000,000. More than 127 change
+    nothing. The result does not depend on it."""
     protect_every: int | Literal["auto"] | None = None
     """Number of epochs between two snapshots of the protected state, at least 1; ``"auto"``: they take 1 % of the time,
     and small arrays are saved in each epoch; None: like ``"auto"``, but 1 if a task overrides ``committed``."""
@@ -254,6 +257,7 @@ class Config:
         if self.epochs is not None:
             self._bound("epochs", 1, 2**62)
         self._bound("backups", 0, 1024)
+        self._bound("lookahead", 0, 1_000_000)
         if self.protect_every not in (None, "auto"):
             self._bound("protect_every", 1, 2**31 - 1)
         self._bound("seed", 0, 2**128 - 1)

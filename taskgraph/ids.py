@@ -27,6 +27,28 @@ Tag: TypeAlias = "str | int | tuple[Tag, ...]"
 """The user's name of a channel between two tasks."""
 
 
+class DelayedTag(NamedTuple):
+    """Stands for the tag in the id of a channel with a delay. Channels that differ in their delays are different."""
+
+    tag: Tag
+    delay: int
+    mark: Any = None
+    """No tag of a user contains None, so none equals this tuple."""
+
+    def __repr__(self) -> str:
+        return f"{self.tag!r} with delay={self.delay}"
+
+
+def plain_tag(tag: Tag) -> Tag:
+    """Return a tag as the user has given it."""
+    return tag.tag if isinstance(tag, DelayedTag) else tag
+
+
+def delay_of(channel: ChannelId | CollectiveId) -> int:
+    """Return the number of epochs after which a channel delivers a value."""
+    return channel.tag.delay if isinstance(channel.tag, DelayedTag) else 0
+
+
 class ChannelId(NamedTuple):
     """A channel between two tasks. It carries exactly one value per epoch."""
 

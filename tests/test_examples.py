@@ -22,7 +22,7 @@ EXAMPLES = ROOT / "examples"
 PROGRAMS = ROOT / "tests" / "programs"
 
 LOOPS = ["als", "digits", "heat", "kmeans", "wordcount"]
-GRAPHS = ["factorize", "pipeline", "logistic", "embeddings", "pagerank"]
+GRAPHS = ["factorize", "pipeline", "logistic", "embeddings", "pagerank", "stale", "plate"]
 GRAPHS_WITH_TWINS = ["logistic", "pagerank"]
 
 
@@ -51,7 +51,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    others = {"train", "regression", "dropout", "descent"}
+    others = {"train", "regression", "dropout", "local_sgd", "descent"}
     assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, *others}
 
 
@@ -132,12 +132,14 @@ def test_a_graph_agrees_with_its_reference_and_has_the_same_bits_after_the_loss_
     assert killed(mpirun, script, "kill-host host=0 epoch=10 phase=send", ranks_per_host="2").stdout == undisturbed
 
 
-def test_the_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, monkeypatch):
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("name", "epoch"), [("dropout", 100), ("local_sgd", 15)])
+def test_a_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, monkeypatch, name, epoch):
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # PyTorch leaves a directory behind
-    script = EXAMPLES / "dropout.py"
+    script = EXAMPLES / f"{name}.py"
     undisturbed = in_one_process(script)
-    assert re.fullmatch(r"dropout: .+ checksum [0-9a-f]{8}\n", undisturbed)
-    assert killed(mpirun, script, "kill rank=1 epoch=100 phase=send").stdout == undisturbed
+    assert re.fullmatch(rf"{name}: .+ checksum [0-9a-f]{{8}}\n", undisturbed)
+    assert killed(mpirun, script, f"kill rank=1 epoch={epoch} phase=send").stdout == undisturbed
 
 
 def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:

@@ -8,6 +8,7 @@ cdef class Port:
     """A connection to one other rank. The transport implements it."""
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1
     cdef int send_soon(self, uint64_t channel, uint64_t epoch, object value, bint copy, bint holds_first) except -1
+    cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1
 
 cdef class Pump:
     """Receives messages from other ranks, and sends messages that are not values. The transport implements it."""
@@ -113,7 +114,7 @@ cdef class EpochRunner:
     cdef dict inbound           # key -> InboundChannel, of this graph and of earlier ones
     cdef Place* places          # `inbound` as an open-addressed table: no Python int for a key, saves 0.05 us a message
     cdef uint64_t mask          # size of `places`, a power of two, minus 1
-    cdef dict early             # (key, epoch) -> value
+    cdef dict early             # epoch -> key -> value, for values without a channel yet
     cdef public Recipient recipient     # gets the values for tasks, not channels
     cdef public dict spent_ns   # by task, the time of its processors; None: they are not timed
     cdef list lent              # arrays that are read-only until the epoch ends
@@ -124,6 +125,7 @@ cdef class EpochRunner:
     cdef Mark unread            # used until `mark_in` is called
     cdef int set_caller(self, int64_t task) except -1
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1
+    cdef int keep(self, uint64_t key, int64_t epoch, object value) except -1
     cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1
     cpdef begin(self, int64_t number)
     cpdef run(self)

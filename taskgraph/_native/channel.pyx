@@ -21,6 +21,7 @@ from collections import deque
 
 from taskgraph import trace
 from taskgraph.errors import CannotPickle, GraphError, UsageError
+from taskgraph.ids import plain_tag
 
 cnp.import_array()
 
@@ -96,6 +97,10 @@ cdef class Port:
         """
         return self.send(channel, epoch, value, copy)
 
+    cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1:
+        """Send a value of a later epoch, which nobody changes any more. The end of this epoch does not wait for it."""
+        return self.send(channel, epoch, value, True)
+
 
 cdef class Pump:
     @property
@@ -160,7 +165,7 @@ cdef class InboundChannel:
         self.epoch = epoch
         self.id = id
         self.task = id.source if task is None else task
-        self.tag = id.tag
+        self.tag = plain_tag(id.tag)
         self.key = key
         self.arrived = UNLISTED
 
@@ -220,7 +225,7 @@ cdef class OutboundChannel:
         self.epoch = epoch
         self.id = id
         self.task = id.destination if task is None else task
-        self.tag = id.tag
+        self.tag = plain_tag(id.tag)
         self.key = key
         self.last_put = -1
 
@@ -534,16 +539,14 @@ cdef class EpochRunner:
             self.index()
         else:
             self.place(inbound)
-        if self.early:
-            sent = inbound.key, self.number
-            if sent in self.early:
-                self.deliver(inbound.key, self.number, self.early.pop(sent))
+        if self.early and inbound.key in self.early.get(self.number, ()):
+            self.deliver(inbound.key, self.number, self.early[self.number].pop(inbound.key))
         return 0
 
     cdef int remove(self, InboundChannel inbound) except -1:
         """Let `find` no longer find an in channel. A value of this epoch is kept, for another end of the channel."""
         if inbound.arrived == self.number:
-            self.early[inbound.key, self.number] = inbound.value
+            self.keep(inbound.key, self.number, inbound.value)
         inbound.value = None
         inbound.arrived = UNLISTED
         return 0
@@ -615,9 +618,9 @@ cdef class EpochRunner:
         self.has_fired = False
         self.ready.clear()
         if self.early:
-            early, self.early = self.early, {}
-            for (key, epoch), value in early.items():
-                self.deliver(key, epoch, value)
+            self.early.pop(number - 1, None)
+            for key, value in self.early.pop(number, {}).items():
+                self.deliver(key, number, value)
 
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         """Give a value to its channel, or keep it for later. A duplicate is dropped."""
@@ -634,7 +637,14 @@ cdef class EpochRunner:
                     inbound.arrived = epoch
                 return 0
         if epoch >= self.number:
-            self.early[key, epoch] = value
+            self.keep(key, epoch, value)
+        return 0
+
+    cdef int keep(self, uint64_t key, int64_t epoch, object value) except -1:
+        cdef dict values = self.early.get(epoch)
+        if values is None:
+            values = self.early[epoch] = {}
+        values[key] = value
         return 0
 
     cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1:

@@ -1,8 +1,8 @@
 """The ends of collective channels, and what the work of a rank between them has in common for all kinds."""
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
-from taskgraph._native.channel cimport InboundChannel, OutboundChannel
+from taskgraph._native.channel cimport InboundChannel, OutboundChannel, Port
 from taskgraph._native.graph_runner cimport GraphRunner, Relay
 
 cdef enum Hold:         # what this rank may do with a value
@@ -16,18 +16,21 @@ cdef enum Purpose:      # of a key
     PART = 3
     PIECE = 4
     REPEAT = 5
+    INSTANCE = 6
 
 cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept
 
 cdef class Collective:
     cdef GraphRunner runner
     cdef object id
-    cdef uint64_t key
+    cdef uint64_t key           # from which those of its messages are made
+    cdef int64_t due            # with a delay, the epoch in which the result is read; else 0
     cdef object way
     cdef object function        # of the user, or Python's max or min; else None
     cdef bint leaves_rank       # another rank takes part
     cdef object __weakref__
     cdef int give(self, task, object value, bint copy) except -1
+    cdef int transmit(self, Port port, uint64_t key, object value) except -1
     cdef object own(self, object value, Hold hold)
     cdef int deliver(self, object value, Hold hold, list keys) except -1
 

@@ -15,8 +15,9 @@ class Result: ...
 @disjoint_base
 class Collective:
     def __init__(
-        self, runner: GraphRunner, id: CollectiveId, key: int, way: Callable[[TaskId], Port | None]
+        self, runner: GraphRunner, id: CollectiveId, key: int, due: int, way: Callable[[TaskId], Port | None]
     ) -> None: ...
+    def put(self, task: TaskId, value: object, function: object) -> None: ...
 
 @final
 class Conversation(Relay):
@@ -41,5 +42,13 @@ class CollectiveChannel:
     @property
     def outbound(self) -> OutboundChannel | None: ...
     def __init__(
-        self, runner: GraphRunner, id: CollectiveId, key: int, task: TaskId, find: Callable[[CollectiveId], Collective]
+        self,
+        runner: GraphRunner,
+        id: CollectiveId,
+        key: int,
+        task: TaskId,
+        find: Callable[[CollectiveId], Collective],
+        delays: object = None,
     ) -> None: ...
+
+def out_key(id: CollectiveId, key: int, task: TaskId) -> int: ...

@@ -23,6 +23,7 @@ cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noex
 @cython.final
 cdef class Result:
     """The result of a collective in one epoch, for some tasks of this rank."""
+    cdef Collective collective
     cdef object value
     cdef Hold hold
     cdef Py_ssize_t readers     # so many tasks have not asked for it yet
@@ -36,16 +37,35 @@ cdef class Collective:
     id : CollectiveId
     key : int
         A hash of `id`.
+    due : int
+        For an instance of a collective with a delay, the epoch in which its result is read. Otherwise 0.
     way
         See `EpochRunner.connect`.
     """
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, way):
-        self.runner, self.id, self.key, self.way = runner, id, key, way
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way):
+        self.runner, self.id, self.due, self.way = runner, id, due, way
+        self.key = key_of(key, INSTANCE, due) if due else key       # several instances run at a time
+
+    def put(self, task, value, function):
+        """Give an instance the value of a task, which nobody changes any more."""
+        self.function = function
+        self.runner.enter_transport()
+        try:
+            self.give(task, value, False)
+        finally:
+            if self.runner.running is not None:
+                self.runner.leave_transport()
 
     cdef int give(self, task, object value, bint copy) except -1:
         """Take the value of a task of this rank."""
         raise NotImplementedError
+
+    cdef int transmit(self, Port port, uint64_t key, object value) except -1:
+        """Send a value that nobody writes to any more."""
+        if self.due:
+            return port.send_early(key, self.due, value, False)
+        return port.send(key, self.runner.number, value, False)
 
     cdef object own(self, object value, Hold hold):
         """Return a value that a task may change: this one, or a copy."""
@@ -54,9 +74,9 @@ cdef class Collective:
     cdef int deliver(self, object value, Hold hold, list keys) except -1:
         """Give a result to the in ends with these keys."""
         cdef Result result = Result.__new__(Result)
-        result.value, result.hold, result.readers = value, hold, len(keys)
+        result.collective, result.value, result.hold, result.readers = self, value, hold, len(keys)
         for key in keys:
-            self.runner.deliver(key, self.runner.number, result)
+            self.runner.deliver(key, self.due or self.runner.number, result)
         return 0
 
 
@@ -74,20 +94,19 @@ cdef class Conversation(Relay):
     """
 
     def __init__(self, Collective collective not None, process):
-        self.collective, self.process = collective, process
+        self.collective, self.process, self.due = collective, process, collective.due
 
     def send(self, process, tuple label, value):
         """Send a value that stays as it is until the epoch ends."""
         cdef GraphRunner runner = self.collective.runner
-        cdef Port port = self.collective.way(process)
-        port.send(self.key_of(self.process, label), runner.number, value, False)
+        self.collective.transmit(self.collective.way(process), self.key_of(self.process, label), value)
         if runner.hook is not None:
             runner.hook("send.put", None)
 
     cdef int begin(self, work) except -1:
         """Run a generator. The epoch does not end on this rank before it has, since other ranks may need it."""
         self.work, self.is_owed = work, True
-        self.collective.runner.owed += 1
+        self.collective.runner.owe(self.due, 1)
         return self.resume(None)
 
     cdef int await_first(self, again) except -1:
@@ -99,7 +118,7 @@ cdef class Conversation(Relay):
         self.collective.runner.remove_relay(self.awaited)
         if not self.is_owed:
             self.is_owed = True
-            self.collective.runner.owed += 1
+            self.collective.runner.owe(self.due, 1)
         return self.resume(value)
 
     cdef int resume(self, object value) except -1:
@@ -107,7 +126,7 @@ cdef class Conversation(Relay):
             sender, label = self.work.send(value)
         except StopIteration:
             self.work, self.is_owed = None, False
-            self.collective.runner.owed -= 1
+            self.collective.runner.owe(self.due, -1)
             return 0 if self.again is None else self.await_first(self.again)
         self.collective.way(sender)     # opens a receive
         self.awaited = self.key_of(sender, label)
@@ -124,12 +143,16 @@ cdef class Conversation(Relay):
 cdef class CollectiveIn(InboundChannel):
     """The end of a collective from which a task gets the result."""
     cdef object find
+    cdef object delays              # None: it has no delay
     cdef Collective collective      # keeps it alive
+    cdef object __weakref__
     cdef object own, shared         # what `get` has returned in this epoch, each in a tuple; None: nothing
 
     def get(self, copy=True):
         """Return the result of this epoch. With ``copy=False`` it is read-only, and shared with other tasks."""
         cdef Result result = InboundChannel.get(self)
+        if result is None:      # the first epochs of one with a delay
+            return None
         if self.own is None and self.shared is None:
             result.readers -= 1
         if not copy and self.own is None:
@@ -137,15 +160,20 @@ cdef class CollectiveIn(InboundChannel):
                 self.shared, result.hold = (read_only(result.value),), SHARED
             return self.shared[0]
         if self.own is None:
-            self.own = (self.collective.own(result.value, SHARED if result.readers else result.hold),)
+            self.own = (result.collective.own(result.value, SHARED if result.readers else result.hold),)
         return self.own[0]
 
     cdef int route(self, way) except -1:
-        self.collective = self.find(self.id)
+        if self.delays is None:
+            self.collective = self.find(self.id)
+        else:
+            self.delays.expect(self)
         self.own = self.shared = None
         return 0
 
     cdef int drop_value(self) except -1:
+        if self.delays is not None:
+            self.delays.has_read(self)
         self.value = self.own = self.shared = None
         return 0
 
@@ -156,19 +184,24 @@ cdef class CollectiveOut(OutboundChannel):
     cdef object find
     cdef Collective collective
     cdef object function
+    cdef object delays
 
     cdef int route(self, way) except -1:
-        self.collective = self.find(self.id)
+        if self.delays is None:
+            self.collective = self.find(self.id)
         return 0
 
     cdef bint leaves_rank(self):
-        return self.collective.leaves_rank
+        return self.delays is None and self.collective.leaves_rank
 
     cdef bint may_keep(self, ndarray array) noexcept:
-        return True
+        return self.delays is None
 
     cdef int send(self, value, bint copy) except -1:
         cdef GraphRunner runner = <GraphRunner>self.epoch
+        if self.delays is not None:
+            self.delays.put(self.task, self, value, self.function)
+            return 0
         self.collective.function = self.function
         runner.enter_transport()
         try:
@@ -190,18 +223,20 @@ cdef class CollectiveChannel:
         The task that composes it.
     find : callable
         Returns the `Collective` with an id in the current generation.
+    delays : Delays or None
+        Does the work instead, if the collective has a delay.
     """
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, task, find):
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, task, find, delays=None):
         cdef CollectiveIn inbound
         cdef CollectiveOut outbound
         self.id = id
         if task in id.receivers:
             self.inbound = inbound = CollectiveIn(runner, id, key_of(key, IN_END, task), task)
-            inbound.find = find
+            inbound.find, inbound.delays = find, delays
         if task in id.sources:
             self.outbound = outbound = CollectiveOut(runner, id, out_key(id, key, task), task)
-            outbound.find = find
+            outbound.find, outbound.delays = find, delays
 
     @property
     def function(self):
@@ -216,7 +251,7 @@ cdef class CollectiveChannel:
         return f"<{self.id}>"
 
 
-cdef uint64_t out_key(id, uint64_t key, task) except? 0:
+cpdef uint64_t out_key(id, uint64_t key, task) except? 0:
     """Return the key of an out end. That of the first source makes all keys of the collective balance.
 
     So the commit notices a task that has left out its end, as for any channel (`protocol.commit.Contribution`).

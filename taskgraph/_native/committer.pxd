@@ -32,10 +32,10 @@ cdef class Committer:
     cdef dict backup_writers    # task -> SlotWriter
     cdef int64_t generation
     cdef int64_t copied         # the newest boundary whose snapshots were sent to all backups; -1: unknown
-    cdef readonly int64_t saving_ns
+    cdef readonly int64_t saving_ns, waiting_ns
 
     cpdef void end(self) noexcept
-    cdef Done try_to_commit(self, bint idle, uint64_t balance, int vote) except? _NOT_DONE
+    cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE
     cdef bint save(self, int64_t boundary) except -1
     cdef bint handle_control(self, int source, uint64_t topic, bytes data) except -1
     cdef int send_copies(self, int64_t boundary) except -1

@@ -20,7 +20,7 @@ from taskgraph._native.pinned cimport PinnedBuffers
 from taskgraph._native.slots cimport SlotTable
 from taskgraph._native.slotwriter cimport SlotWriter
 from taskgraph._native.fast_commit cimport (
-    ACK, COMMIT, CONTRIBUTION, HANDLED, LATER, NOT_HANDLED, UP, Copy, FastCommit, Step,
+    ACK, COMMIT, CONTRIBUTION, DOWN, HANDLED, LATER, NOT_HANDLED, UP, Copy, FastCommit, Step,
 )
 
 from taskgraph import trace
@@ -49,6 +49,8 @@ cdef class Committer:
     ----------
     saving_ns : int
         How long it has taken to write snapshots and to send their copies.
+    waiting_ns : int
+        How long `commit` has waited for other ranks.
     """
 
     def __init__(self, Pump transport, SlotTable table, CommitRecord line, queue, int note_bits):
@@ -75,20 +77,18 @@ cdef class Committer:
         self.backup_writers, self.copied = backup_writers, -1
         self.by_task = {writer.task: writer for writer in writers or ()}
 
-    def commit(self, bint idle, uint64_t balance, int vote=LATER):
-        """Finish an epoch, and wait until all ranks have finished it.
+    def commit(self, uint64_t idle, uint64_t balance, int vote=LATER):
+        """Finish an epoch, and wait until all ranks have finished it, unless this rank may run ahead.
 
         Parameters
         ----------
-        idle : bool
-            True if no task of this rank composed anything.
-        balance, vote : int
+        idle, balance, vote : int
             See `taskgraph.protocol.commit.Contribution`.
 
         Returns
         -------
         int
-            COMMITTED: all ranks have finished the epoch. Otherwise the fast path is off until `begin`. LEFT: a message
+            COMMITTED: the next epoch may begin. Otherwise the fast path is off until `begin`. LEFT: a message
             for the member has arrived, and the member continues from the current state. NOT_DONE: the caller must
             report to the member that the epoch is finished; snapshots may have been written already.
 
@@ -106,20 +106,26 @@ cdef class Committer:
         """Turn the fast path off until `begin`."""
         self.fast, self.writers, self.by_task, self.copy, self.backup_writers = None, None, None, None, None
 
-    cdef Done try_to_commit(self, bint idle, uint64_t balance, int vote) except? _NOT_DONE:
+    cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE:
         cdef FastCommit fast = self.fast
-        cdef int64_t epoch
+        cdef int64_t boundary, start
         if fast is None or not fast.may_finish(idle, balance):
             return _NOT_DONE
-        epoch = fast.committed
-        if fast.is_due() and not self.save(epoch + 1):
+        boundary = fast.next
+        if fast.is_due() and not self.save(boundary):
             return _NOT_DONE
         self.send_step(fast.finish(idle, balance, vote))
-        while fast.committed == epoch:
-            if self.queue or fast.is_over:          # before receiving more, to keep the order of messages
-                return _LEFT
-            self.transport.pump()
-        self.record()
+        if fast.begun < boundary:
+            start = now_ns()
+            while fast.begun < boundary:
+                if self.queue or fast.is_over:      # before receiving more, to keep the order of messages
+                    return _LEFT
+                self.transport.pump()
+            self.waiting_ns += now_ns() - start
+        if fast.committed == boundary:
+            self.record()
+        else:
+            self.admit()
         return _COMMITTED
 
     cdef bint save(self, int64_t boundary) except -1:
@@ -129,7 +135,7 @@ cdef class Committer:
         if self.writers is None:
             return False
         for writer in self.writers:
-            if not writer.write(boundary, self.generation, self.fast.safe << self.note_bits):
+            if not writer.write(boundary, self.generation, self.fast.called << self.note_bits):
                 return False
         if trace.hook is not None:
             trace.hook("snapshot.complete", None)
@@ -235,12 +241,16 @@ cdef class Committer:
     cdef bint handle_control(self, int source, uint64_t topic, bytes data) except -1:
         """Handle a control message. Return False if the member has to handle it."""
         cdef Step step
+        cdef bint is_ahead
         if self.fast is None:
             return False
+        is_ahead = self.fast.begun > self.fast.committed
         step = self.fast.handle(source, topic, data)
         if step == NOT_HANDLED:
             return False
         self.send_step(step)
+        if step == DOWN and is_ahead:       # otherwise `commit` waits for this one, and records it
+            self.record()
         return True
 
     cdef int send_step(self, Step step) except -1:

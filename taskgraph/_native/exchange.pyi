@@ -10,5 +10,11 @@ from taskgraph.protocol.collective_plan import PieceRoutes
 @final
 class Exchange(Collective):
     def __init__(
-        self, runner: GraphRunner, id: CollectiveId, key: int, way: Callable[[TaskId], Port | None], routes: PieceRoutes
+        self,
+        runner: GraphRunner,
+        id: CollectiveId,
+        key: int,
+        due: int,
+        way: Callable[[TaskId], Port | None],
+        routes: PieceRoutes,
     ) -> None: ...

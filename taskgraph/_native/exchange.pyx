@@ -10,7 +10,7 @@ and the letter only announces it.
 """
 
 cimport cython
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from taskgraph._native.channel cimport own_copy
 from taskgraph._native.collective cimport IN_END, OWNED, Collective, Conversation, key_of
@@ -41,8 +41,8 @@ cdef class Exchange(Collective):
     cdef Py_ssize_t given       # so many have done so in this epoch
     cdef dict outbox            # process -> list of (sender, receiver, value)
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, way, routes):
-        Collective.__init__(self, runner, id, key, way)
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way, routes):
+        Collective.__init__(self, runner, id, key, due, way)
         self.plan, self.process_of, self.outbox = routes.plan, routes.process_of, {}
         own = self.plan.own
         self.addresses = {process: at for at, process in enumerate(self.plan.processes)}

@@ -9,7 +9,6 @@ cdef enum:          # values of `taskgraph.protocol.messages.Topic`
 
 cdef enum:          # values of `taskgraph.protocol.snapshot_plan`
     LATER = 1
-    AHEAD = 2
     REMEMBERED = 4
 
 cdef enum Step:
@@ -21,7 +20,7 @@ cdef enum Step:
 cdef struct Child:      # the last contribution of a child in the commit tree
     int rank
     bint here           # it has contributed to the current epoch
-    bint idle
+    uint64_t idle
     uint64_t balance
     int64_t safe
     int64_t committed_called
@@ -46,23 +45,28 @@ cdef class FastCommit:
     cdef Backup* backups
     cdef readonly bint is_over
     cdef readonly int64_t committed, safe, committed_called
-    cdef readonly bint has_finished, idle
-    cdef readonly uint64_t balance
+    cdef readonly int64_t called, called_then, begun
+    cdef int64_t length, grid, start, stop_at   # `taskgraph.protocol.strides.Strides`
+    cdef int64_t next           # the end of the stride that begins at `committed`
+    cdef readonly bint has_finished
+    cdef readonly uint64_t idle, balance
     cdef readonly int vote
     cdef readonly bytes message
     cdef int64_t boundaries[REMEMBERED]     # those that commits have chosen, the newest first
     cdef int remembered
     cdef readonly int64_t choices
 
-    cdef bint may_finish(self, bint idle, uint64_t balance) noexcept
+    cdef int64_t after(self, int64_t boundary) noexcept
+    cdef void begin(self, int64_t boundary) noexcept
+    cdef bint may_finish(self, uint64_t idle, uint64_t balance) noexcept
     cdef bint is_planned(self) noexcept
     cdef bint is_due(self) noexcept
-    cdef bint may_complete(self, bint idle, uint64_t balance, int64_t saved) noexcept
+    cdef bint may_complete(self, uint64_t idle, uint64_t balance, int64_t saved) noexcept
     cdef bint leaves_room(self, int64_t safe) noexcept
     cdef int highest_vote(self, int vote) noexcept
     cdef int64_t own_safe(self, int64_t saved) noexcept
-    cdef void reduce(self, bint* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept
-    cdef Step finish(self, bint idle, uint64_t balance, int vote) except *
+    cdef void reduce(self, uint64_t* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept
+    cdef Step finish(self, uint64_t idle, uint64_t balance, int vote) except *
     cdef Step handle(self, int source, uint64_t topic, bytes data) except *
     cdef Step handle_acks(self, int source, const char* message, Py_ssize_t count) except *
     cdef Step handle_commit(self, const char* message, bytes data) except *

@@ -1,6 +1,6 @@
 """The commits of one rank as long as there are no failures or other events. No I/O: see `taskgraph.protocol.member`.
 
-It is compiled, because every epoch of every rank uses it.
+It is compiled, because every epoch of every rank uses it. With a lookahead, read *stride* for *epoch*.
 """
 
 cimport cython
@@ -10,13 +10,15 @@ from libc.stdlib cimport calloc, free
 
 cdef packed struct Contribution:        # the layout is that of `taskgraph.protocol.commit`
     int64_t epoch
-    uint8_t idle
+    uint64_t idle
     uint8_t last
     uint8_t status
     uint64_t balance
     int64_t safe
     int64_t committed_called
     uint8_t vote
+    uint8_t length
+    uint8_t needs_lockstep
 
 cdef packed struct Commit:
     int64_t epoch
@@ -25,6 +27,8 @@ cdef packed struct Commit:
     int64_t safe
     int64_t committed_called
     uint8_t vote
+    uint8_t length
+    uint8_t needs_lockstep
 
 cdef int64_t UNBOUNDED = 1 << 62
 
@@ -58,14 +62,22 @@ cdef class FastCommit:
         acknowledged.
     chosen : tuple of int
         See `taskgraph.protocol.snapshot_plan.SnapshotPlan`.
+    strides : tuple of int
+        See `taskgraph.protocol.strides.Strides`.
+    called : int or None
+        This rank has called ``committed`` for all epochs below; None: below `safe`.
 
     Attributes
     ----------
-    committed, safe, committed_called : int
-        As above. This rank has called ``committed`` for all epochs below `safe`.
-    has_finished, idle : bool
-        `has_finished` is True if this rank has finished the epoch, `idle` if none of its tasks composed anything in it.
-    balance, vote : int
+    committed, safe, committed_called, called : int
+        As above. The caller makes the calls up to `called` whenever `begun` has changed.
+    called_then : int
+        The value of `called` when this rank last finished an epoch.
+    begun : int
+        The boundary at which the newest epoch of this rank has begun. With a lookahead it may be above `committed`.
+    has_finished : bool
+        True if this rank has finished the epoch that begins at `committed`.
+    idle, balance, vote : int
         See `taskgraph.protocol.commit.Contribution`, for the last epoch that this rank finished.
     choices : int
         How many boundaries the commits of this object have chosen.
@@ -79,7 +91,7 @@ cdef class FastCommit:
 
     def __cinit__(self, parent, tuple children not None, bint has_tasks, epochs, every, int slots,
                   int64_t committed, int64_t safe, int64_t committed_called, int64_t saved,
-                  tuple backups not None, tuple chosen not None=()):
+                  tuple backups not None, tuple chosen not None=(), strides=(1, 0, 0, 0), called=None):
         cdef int i
         self.parent = -1 if parent is None else parent
         self.count = self.missing = <int>len(children)
@@ -101,7 +113,10 @@ cdef class FastCommit:
         for i in range(self.remembered):
             self.boundaries[i] = chosen[len(chosen) - 1 - i]
         self.slots = slots
-        self.committed = committed
+        self.length, self.grid, self.start, self.stop_at = strides
+        self.committed = self.begun = committed
+        self.next = self.after(committed)
+        self.called = safe if called is None else called
         self.safe, self.saved = safe, saved
         self.committed_called = committed_called
         self.reported_safe = self.reported_called = -1
@@ -114,6 +129,11 @@ cdef class FastCommit:
     @property
     def reported_watermarks(self):
         return self.reported_safe, self.reported_called
+
+    @property
+    def reached(self):
+        """The newest boundary that this rank has reached."""
+        return self.next if self.has_finished else self.committed
 
     @property
     def chosen(self):
@@ -129,7 +149,7 @@ cdef class FastCommit:
         """Handle no more events: the member has taken over the state."""
         self.is_over = True
 
-    def finished(self, bint idle, uint64_t balance, int vote=LATER):
+    def finished(self, uint64_t idle, uint64_t balance, int vote=LATER):
         """Handle the end of the epoch on this rank. If a snapshot was due, it must be complete. Return a `Step`."""
         return int(self.finish(idle, balance, vote))
 
@@ -165,24 +185,38 @@ cdef class FastCommit:
                  int(self.backups[i].acked))
                 for i in range(self.copies)]
 
-    cdef bint may_finish(self, bint idle, uint64_t balance) noexcept:
+    cdef int64_t after(self, int64_t boundary) noexcept:
+        """Do the same as `Strides.after`."""
+        cdef int64_t end
+        if not self.start <= boundary < self.stop_at:
+            return boundary + 1
+        end = min((boundary // self.length + 1) * self.length, self.stop_at)
+        return min(end, (boundary // self.grid + 1) * self.grid) if self.grid else end
+
+    cdef void begin(self, int64_t boundary) noexcept:
+        """Let this rank begin its next epoch, unless it has. The calls of ``committed`` come before that."""
+        if self.begun < boundary:
+            self.begun, self.called = boundary, self.safe
+
+    cdef bint may_finish(self, uint64_t idle, uint64_t balance) noexcept:
         """Return True if `finish` can handle the end of the epoch."""
-        if self.is_over or self.committed + 1 == self.epochs:
+        if self.is_over or self.has_finished or self.next == self.epochs:
             return False
-        return self.missing > 0 or self.may_complete(idle, balance,
-                                                     self.committed + 1 if self.is_due() else self.saved)
+        if self.called < self.safe and self.next >= self.stop_at:
+            return False    # back in lockstep, the member makes these calls before it waits
+        return self.missing > 0 or self.may_complete(idle, balance, self.next if self.is_due() else self.saved)
 
     cdef bint is_planned(self) noexcept:
         """Return True if the boundary at the end of the epoch has a snapshot."""
         if self.every:
-            return (self.committed + 1) % self.every == 0
-        return self.remembered and self.boundaries[0] == self.committed + 1
+            return self.next % self.every == 0
+        return self.remembered and self.boundaries[0] == self.next
 
     cdef bint is_due(self) noexcept:
         """Return True if this rank takes a snapshot at the end of the epoch."""
         return self.has_tasks and self.is_planned()
 
-    cdef bint may_complete(self, bint idle, uint64_t balance, int64_t saved) noexcept:
+    cdef bint may_complete(self, uint64_t idle, uint64_t balance, int64_t saved) noexcept:
         """Return True if this rank, whose newest snapshot is `saved`, can complete the epoch for its subtree."""
         cdef int64_t safe, called
         if self.parent >= 0:
@@ -194,7 +228,7 @@ cdef class FastCommit:
         """Return True if every rank has a free slot after the commit of this epoch with this safe boundary."""
         safe = max(safe, self.safe)
         if self.every:
-            return self.committed + 1 - safe < (self.slots - 1) * self.every
+            return self.next - safe < (self.slots - 1) * self.every
         return self.remembered < self.slots - 1 or self.boundaries[self.slots - 2] <= safe
 
     cdef int highest_vote(self, int vote) noexcept:
@@ -211,26 +245,32 @@ cdef class FastCommit:
             saved = min(saved, self.backups[i].acked)
         return saved
 
-    cdef void reduce(self, bint* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept:
+    cdef void reduce(self, uint64_t* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept:
         """Combine the progress of this rank with that of its children."""
         cdef int i
-        safe[0], called[0] = (self.own_safe(saved), self.safe) if self.has_tasks else (UNBOUNDED, UNBOUNDED)
+        safe[0], called[0] = (self.own_safe(saved), self.called) if self.has_tasks else (UNBOUNDED, UNBOUNDED)
         for i in range(self.count):
-            idle[0] = idle[0] and self.children[i].idle
+            idle[0] &= self.children[i].idle
             balance[0] += self.children[i].balance
             safe[0] = min(safe[0], self.children[i].safe)
             called[0] = min(called[0], self.children[i].committed_called)
 
-    cdef Step finish(self, bint idle, uint64_t balance, int vote) except *:
+    cdef Step finish(self, uint64_t idle, uint64_t balance, int vote) except *:
         cdef int i
+        cdef int64_t reached = self.next
+        cdef Step step
         if not self.may_finish(idle, balance):
             return NOT_HANDLED
         if self.is_due():
-            self.saved = self.committed + 1
+            self.saved = reached
+        self.called_then = self.called
         self.idle, self.balance, self.vote, self.has_finished = idle, balance, vote, True
         for i in range(self.copies):
             self.backups[i].acked_then = self.backups[i].acked
-        return HANDLED if self.missing else self.complete()
+        step = HANDLED if self.missing else self.complete()
+        if self.start <= reached < self.stop_at:
+            self.begin(reached)
+        return step
 
     cdef Step handle(self, int source, uint64_t topic, bytes data) except *:
         if self.is_over:
@@ -255,7 +295,7 @@ cdef class FastCommit:
 
     cdef Step handle_commit(self, const char* message, bytes data) except *:
         cdef const Commit* given = <const Commit*>message
-        if given.last or given.epoch != self.committed or not self.leaves_room(given.safe):
+        if given.last or given.needs_lockstep or given.epoch != self.committed or not self.leaves_room(given.safe):
             return NOT_HANDLED
         return self.commit(data, given.safe, given.committed_called, given.vote)
 
@@ -263,7 +303,9 @@ cdef class FastCommit:
         cdef const Contribution* given = <const Contribution*>message
         cdef int i
         cdef Child before
-        if given.last or given.epoch != self.committed:
+        if given.last or given.needs_lockstep or given.epoch != self.committed:
+            return NOT_HANDLED
+        if given.epoch + given.length != self.next:     # the job ends within the stride
             return NOT_HANDLED
         for i in range(self.count):
             if self.children[i].rank == source and not self.children[i].here:
@@ -287,7 +329,7 @@ cdef class FastCommit:
         """Send the contribution of the subtree to the parent, or, at the root, commit the epoch."""
         cdef Contribution up
         cdef Commit down
-        cdef bint idle = self.idle
+        cdef uint64_t idle = self.idle
         cdef uint64_t balance = self.balance
         cdef int64_t safe, called
         cdef int vote = self.highest_vote(self.vote)
@@ -295,28 +337,31 @@ cdef class FastCommit:
         if self.parent >= 0:
             up.epoch, up.idle, up.last, up.status, up.balance = self.committed, idle, 0, 0, balance
             up.safe, up.committed_called, up.vote = safe, called, vote
+            up.length, up.needs_lockstep = self.next - self.committed, 0
             self.reported_safe, self.reported_called = safe, called
             self.message = PyBytes_FromStringAndSize(<char*>&up, sizeof(up))
             return UP
         down.epoch, down.last, down.status = self.committed, 0, 0
         down.safe, down.committed_called, down.vote = safe, called, vote
+        down.length, down.needs_lockstep = self.next - self.committed, 0
         return self.commit(PyBytes_FromStringAndSize(<char*>&down, sizeof(down)), safe, called, vote)
 
     cdef Step commit(self, bytes message, int64_t safe, int64_t called, int vote) except *:
         """Go on to the next epoch."""
         cdef int i
+        self.committed, self.next = self.next, self.after(self.next)
         if not self.every and vote != LATER:
             for i in range(REMEMBERED - 1, 0, -1):
                 self.boundaries[i] = self.boundaries[i - 1]
-            self.boundaries[0] = self.committed + AHEAD
+            self.boundaries[0] = self.next
             self.remembered = min(self.remembered + 1, <int>REMEMBERED)
             self.choices += 1
         for i in range(self.count):
             self.children[i].here = False
         self.missing = self.count
         self.has_finished = False
-        self.committed += 1
         self.safe = max(self.safe, safe)
         self.committed_called = max(self.committed_called, called)
         self.message = message
+        self.begin(self.committed)
         return DOWN

@@ -8,12 +8,15 @@ from taskgraph._native.channel cimport EpochRunner, OutboundChannel
 cdef class Relay:
     """Takes a value of another rank that is for no processor: a part of a collective."""
     cdef object __weakref__
+    cdef int64_t due            # the epoch with which its values are stamped; 0: the current one
     cdef int take(self, object value) except -1
 
 cdef class GraphRunner(EpochRunner):
     cdef object relays          # key -> Relay, weakly: a collective lives as long as a task remembers it
     cdef bint has_relays
     cdef object arrivals        # (relay, value), to be taken between two processors
+    cdef public bint has_delays
+    cdef dict owed_later        # epoch -> what `owed` is at its start
     cdef int64_t deliveries     # the number of values that have arrived, in all epochs
     # short values that share a message
     cdef int64_t far_outs       # the number of out channels to other ranks, in all graphs of this generation
@@ -34,6 +37,7 @@ cdef class GraphRunner(EpochRunner):
 
     cdef int add_relay(self, uint64_t key, Relay relay) except -1
     cdef int remove_relay(self, uint64_t key) except -1
+    cdef int owe(self, int64_t due, Py_ssize_t count) except -1
     cdef int take_arrivals(self) except -1
     cdef int choose_order(self) except -1
     cdef int run_in_order(self) except -1

@@ -11,7 +11,7 @@
 from libc.string cimport memcmp
 cimport numpy as cnp
 
-from taskgraph._native.channel cimport Port, Processor
+from taskgraph._native.channel cimport InboundChannel, Port, Processor
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.combining cimport is_dense
 from taskgraph._native.message cimport PIECEWISE_BYTES, copied
@@ -49,7 +49,7 @@ cdef class GraphRunner(EpochRunner):
     def __cinit__(self):
         self.relays, self.arrivals = WeakValueDictionary(), deque()
         self.orders, self.heap, self.fan_keys, self.aliases = {}, [], {}, {}
-        self.is_coarse = True
+        self.is_coarse, self.owed_later = True, {}
 
     cpdef begin(self, int64_t number):
         """Enter an epoch."""
@@ -57,6 +57,8 @@ cdef class GraphRunner(EpochRunner):
             self.is_coarse = self.busy_ns >= COARSE_NS * self.count
         self.busy_ns, self.is_composed = 0, False
         EpochRunner.begin(self, number)
+        if self.owed_later:
+            self.owed = self.owed_later.pop(number, 0)
 
     cpdef run(self):
         """Run every processor of this rank that has not run yet."""
@@ -70,21 +72,34 @@ cdef class GraphRunner(EpochRunner):
         EpochRunner.close(self)
         self.relays, self.has_relays, self.fanned, self.busy_ns = WeakValueDictionary(), False, None, 0
         self.far_outs = 0
-        for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases):
+        for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases, self.owed_later):
             pending.clear()
 
     @property
     def activity(self):
-        """A number that grows within an epoch whenever a processor has run or a value has arrived."""
-        return self.finished + self.deliveries
+        """A number that grows whenever an epoch has begun, a processor has run, or a value has arrived."""
+        return (<object>self.number << 32) + self.finished + self.deliveries
+
+    def has_end(self, InboundChannel inbound not None):
+        """Return True if a processor of this epoch has an in channel."""
+        return inbound.processor is not None and self.is_connected(inbound.processor)
+
+    cdef int owe(self, int64_t due, Py_ssize_t count) except -1:
+        """Add to the collectives that keep this rank within the current epoch, or within the one when they are due."""
+        if due and due != self.number:
+            self.owed_later[due] = self.owed_later.get(due, 0) + count
+        else:
+            self.owed += count
+        return 0
 
     # ---- values that arrive ----
 
     cdef int add_relay(self, uint64_t key, Relay relay) except -1:
         """Let a relay take the values with a key. That of this epoch may have arrived."""
+        cdef dict early = self.early.get(relay.due or self.number)
         self.relays[key], self.has_relays = relay, True
-        if (key, self.number) in self.early:
-            self.arrivals.append((relay, self.early.pop((key, self.number))))
+        if early is not None and key in early:
+            self.arrivals.append((relay, early.pop(key)))
         return 0
 
     cdef int remove_relay(self, uint64_t key) except -1:
@@ -92,6 +107,7 @@ cdef class GraphRunner(EpochRunner):
         return 0
 
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
+        cdef Relay relay
         self.deliveries += 1
         if type(value) is Aliases:
             self.aliases[key, epoch] = value
@@ -99,9 +115,9 @@ cdef class GraphRunner(EpochRunner):
         if self.aliases:
             for other in self.aliases.pop((key, epoch), ()):
                 EpochRunner.deliver(self, other, epoch, copied(value))
-        if self.has_relays and epoch == self.number and self.find(key) is None:
+        if self.has_relays and (epoch == self.number or self.has_delays) and self.find(key) is None:
             relay = self.relays.get(key)
-            if relay is not None:
+            if relay is not None and epoch == (relay.due or self.number):
                 self.arrivals.append((relay, value))
                 return 0
         return EpochRunner.deliver(self, key, epoch, value)
@@ -177,6 +193,10 @@ cdef class GraphRunner(EpochRunner):
 
     cdef int fire(self, Processor processor) except -1:
         self.fan_puts = self.far_puts = 0
+        if self.has_delays and self.has_relays and self.transport is not None:
+            while self.transport.poll():    # no processor waits for a delayed collective, so nothing else moves it on
+                pass
+            self.take_arrivals()
         self.leave_transport()
         try:
             EpochRunner.fire(self, processor)
@@ -207,6 +227,17 @@ cdef class GraphRunner(EpochRunner):
         finally:
             self.leave_transport()
         return 0
+
+    def send_delayed(self, Port port not None, uint64_t key, int64_t due, value):
+        """Send the value of a channel with a delay."""
+        self.enter_transport()
+        try:
+            port.send_early(key, due, value, True)
+            if self.hook is not None:
+                self.hook("send.put", None)
+        finally:
+            if self.running is not None:
+                self.leave_transport()
 
     cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1:
         """Send a value, together with later ones if it is short.

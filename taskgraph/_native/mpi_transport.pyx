@@ -126,10 +126,13 @@ cdef class Peer(Port):
     cdef readonly int rank
 
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1:
-        cdef int overflow = 0
-        cdef int64_t integer
         if self.transport.on_the_way(self.rank) >= self.transport.window:
             self.transport.wait_for_receipt(self.rank)
+        return self.send_now(channel, epoch, value, copy)
+
+    cdef int send_now(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1:
+        cdef int overflow = 0
+        cdef int64_t integer
         if type(value) is ndarray and is_plain(<ndarray>value):
             return self.transport.send_array(self.rank, channel, epoch, <ndarray>value, copy)
         if type(value) is float or type(value) is float64:
@@ -148,9 +151,20 @@ cdef class Peer(Port):
         self.transport.may_hold = holds_first or traffic.flushes == self.transport.flushes
         traffic.flushes = self.transport.flushes
         try:
-            return self.send(channel, epoch, value, copy)
+            return self.send_now(channel, epoch, value, copy)
         finally:
             self.transport.may_hold = False
+
+    cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1:
+        # A rank that has never reported may not listen to this one before the value is due, and may need it until then.
+        cdef bint listens = self.transport.traffic[self.rank].confirmed > 0
+        if listens and self.transport.on_the_way(self.rank) >= self.transport.window:
+            self.transport.wait_for_receipt(self.rank)
+        self.transport.may_hold, self.transport.is_early = may_hold, True
+        try:
+            return self.send_now(channel, epoch, value, False)
+        finally:
+            self.transport.may_hold = self.transport.is_early = False
 
 
 cdef class MpiTransport(Pump):
@@ -195,6 +209,7 @@ cdef class MpiTransport(Pump):
     cdef char* scratch          # buffer for the next message
     cdef Progress progress
     cdef bint may_hold          # the message that is being sent may wait for others
+    cdef bint is_early          # it belongs to a later epoch
     cdef list holding           # the ranks for which values are held
     cdef uint64_t flushes
     cdef Streams streams
@@ -409,7 +424,7 @@ cdef class MpiTransport(Pump):
             return self.send_small(peer, memory + head, nbytes - head)
         if copy:
             return self.send_copied(peer, memory, nbytes)
-        return self.send_payload(peer, memory, nbytes, array, not ours)
+        return self.send_payload(peer, memory, nbytes, array, not (ours or self.is_early))
 
     cdef int send_number(self, int peer, uint64_t channel, uint64_t epoch, int dtype, double real,
                          int64_t integer, bint is_builtin) except -1:

@@ -17,7 +17,8 @@ from taskgraph._native.channel cimport EpochRunner, Processor
 from taskgraph._native.collective cimport CollectiveChannel
 
 from taskgraph._native.seeding import EpochGenerators
-from taskgraph.ids import Group
+from taskgraph.ids import DelayedTag, Group
+from taskgraph.tasks.channel import delayed_tag
 from taskgraph.tasks.collective import checked_group
 from taskgraph.tasks.context import Context
 
@@ -97,27 +98,33 @@ cdef class _Repeats:
         self.remember(NEIGHBORS, linkage, None, known)
         return known
 
-    def inbound(self, task, tag):
+    def inbound(self, task, tag, *, delay=0):
         """Return the channel from a task, or a list with the channels from several tasks, in the order given."""
+        if type(delay) is not int or delay:
+            tag = delayed_tag(tag, delay)
         known = self.channels(INBOUND, task, tag)
         return known if known is not None else Context.inbound(self, task, tag)
 
-    def outbound(self, task, tag):
+    def outbound(self, task, tag, *, delay=0):
         """Return the channel to a task, or a list with the channels to several tasks, in the order given."""
+        if type(delay) is not int or delay:
+            tag = delayed_tag(tag, delay)
         known = self.channels(OUTBOUND, task, tag)
         return known if known is not None else Context.outbound(self, task, tag)
 
-    def _collective(self, kind, tag, among, root, op):
+    def _collective(self, kind, tag, among, root, op, delay):
         cdef PyObject* found = NULL
+        if type(delay) is not int or delay:
+            tag = delayed_tag(tag, delay)
         if type(among) is list or type(among) is tuple:
             among = group_of(kind, among, self._num_tasks)
         if ((op is None or type(op) is str) and (among is None or type(among) is range or type(among) is Group)
-                and type(tag) in (str, int)):
+                and type(tag) in (str, int, DelayedTag)):
             found = PyDict_GetItemWithError(self._outbound, (kind, tag, among, root if type(root) is int else None, op))
         if found is not NULL:
             return <object>found
         self.may_differ = True
-        return Context._collective(self, kind, tag, among, root, op)
+        return Context._collective(self, kind, tag, among, root, op, 0)
 
     cdef object channels(self, Call call, task, tag):
         """Return the channel, or a list of channels, that was returned for these arguments before, or None."""
@@ -346,7 +353,7 @@ cdef bint is_same_number(PyObject* one, other) except -1:
 
 cdef PyObject* cached(dict known, task, tag) except? NULL:
     """Return the channel, or the tuple of channels, that was returned for these arguments before, or NULL."""
-    if (type(task) is not tuple and type(task) is not int) or type(tag) not in (str, int, tuple):
+    if (type(task) is not tuple and type(task) is not int) or type(tag) not in (str, int, tuple, DelayedTag):
         return NULL                     # it may not be hashable
     try:
         return PyDict_GetItemWithError(known, (task, tag))

@@ -17,6 +17,7 @@ class TreeCollective(Collective):
         runner: GraphRunner,
         id: CollectiveId,
         key: int,
+        due: int,
         way: Callable[[TaskId], Port | None],
         plan: CollectivePlan,
         routes: Callable[[], PieceRoutes] | None,

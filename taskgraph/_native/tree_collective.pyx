@@ -16,7 +16,7 @@ A short value costs no further message, and a long one the latency of the tree.
 
 cimport cython
 cimport numpy as cnp
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
 from taskgraph._native.channel cimport Port, own_copy
@@ -75,6 +75,7 @@ cdef class TreeCollective(Collective):
         Takes the subject and the text of a warning, which the job prints once.
     """
     cdef object plan, routes, warn
+    cdef uint64_t ends_key      # from which those of its ends are made
     cdef Combiner combiner      # of sum, max or min; else None
     cdef bint gathers, scatters
     cdef list parts, reader_keys
@@ -91,8 +92,9 @@ cdef class TreeCollective(Collective):
     cdef LongValues long_values
     cdef TreeCollective repeat
 
-    def __init__(self, GraphRunner runner not None, id, uint64_t key, way, plan, routes, warn):
-        Collective.__init__(self, runner, id, key, way)
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way, plan, routes, warn):
+        Collective.__init__(self, runner, id, key, due, way)
+        self.ends_key = key
         self.plan, self.routes, self.warn = plan, routes, warn
         self.combiner = Combiner(id.op, runner.codec) if id.op in ("sum", "max", "min") else None
         self.gathers, self.scatters = id.kind.endswith("gather"), id.kind == "reduce_scatter"
@@ -115,7 +117,7 @@ cdef class TreeCollective(Collective):
             part.parent = None if planned.parent is None else self.parts[planned.parent]
             part.key = key_of(key, PART, <uint64_t>part.start << 32 | <uint64_t>part.end)
             part.ports = tuple([self.way(task) for task in planned.to])
-            part.is_local = planned.source is None
+            part.is_local, part.due = planned.source is None, self.due
             self.leaves_rank = self.leaves_rank or len(part.ports) > 0
             self.parts.append(part)
             if planned.source is not None:
@@ -179,7 +181,7 @@ cdef class TreeCollective(Collective):
             self.reach_top(value, hold)
         if self.is_owed and not self.missing:
             self.is_owed = False
-            self.runner.owed -= 1
+            self.runner.owe(self.due, -1)
             if self.replaced:
                 self.begin(self._finish_reduction())
         return 0
@@ -188,14 +190,14 @@ cdef class TreeCollective(Collective):
         """Keep this rank within the epoch until so many parts have come."""
         self.missing += parts
         self.is_owed = True
-        self.runner.owed += 1
+        self.runner.owe(self.due, 1)
         return 0
 
     cdef Hold send(self, Part part, object value, Hold hold) except *:
         """Send a part to other ranks. Return what this rank may still do with it."""
         cdef Port port
         for port in part.ports:
-            port.send(part.key, self.runner.number, value, False)
+            self.transmit(port, part.key, value)
         if self.runner.hook is not None:
             self.runner.hook("send.put", None)
         is_copied = type(value) is not ndarray or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES
@@ -379,7 +381,9 @@ cdef class TreeCollective(Collective):
         """
         cdef Part part
         if self.repeat is None:
-            self.repeat = TreeCollective(self.runner, self.id, self.key, self.way, self.plan, None, self.warn)
+            self.repeat = TreeCollective(
+                self.runner, self.id, self.ends_key, self.due, self.way, self.plan, None, self.warn
+            )
         indices = {part.index for part in replaced}
         self.repeat.owe(len(replaced))
         for index, (value, hold) in withheld.items():

@@ -1,7 +1,8 @@
 """Stop or pause a job: the gate stops the root at a boundary, before it begins the next epoch.
 
 The other ranks need no message. An epoch is committed only when the root has finished it as well. So the other ranks
-run at most the epoch that the root does not begin, and that epoch is not committed. While the gate is shut, the root
+run at most the epoch that the root does not begin, and that epoch is not committed. (With a lookahead they run
+further, and none of that is committed either.) While the gate is shut, the root
 answers messages, so that snapshots reach their backups. A failure or the end of the job ends the wait.
 
 Where snapshots are paced, the gate also tells the root to vote for those that a stop or a checkpoint needs.
@@ -26,6 +27,8 @@ class Gate:
         checkpoint needs.
     checkpoint_every
         Epochs between two checkpoints; None: a time decides, or there are none.
+    stride
+        With a lookahead, only the multiples of this number are sure to lie between two strides, and so can be saved.
 
     Attributes
     ----------
@@ -36,12 +39,13 @@ class Gate:
     is_paused
         Whether the job stops at its next boundary to be launched again.
     begun
-        The newest epoch that began in this generation; -1 if none has.
+        The newest epoch that began in this generation, or the first that was not committed then; -1 if none has.
     waiting
         The boundary at which the main thread waits; None if it does not wait.
     """
 
-    def __init__(self, every: int | None, checkpoint_every: int | None = None) -> None:
+    def __init__(self, every: int | None, checkpoint_every: int | None = None, stride: int = 1) -> None:
+        self._stride = stride
         self._is_paced = every is None
         self._checkpoint_every = checkpoint_every
         self.plan: Callable[[], SnapshotPlan] = partial(SnapshotPlan, every)
@@ -62,7 +66,7 @@ class Gate:
         if not self._is_paced:
             return boundary
         while True:  # the main thread writes `_voted_on` first and reads `_reserved` then, so one of us sees the other
-            self._reserved = boundary
+            boundary = self._reserved = -(-boundary // self._stride) * self._stride
             if boundary > self._voted_on:
                 return boundary
             boundary = self._voted_on + 1
@@ -90,10 +94,15 @@ class Gate:
         """Reset the state, as the rank has adopted a new generation."""
         self.begun, self.waiting, self._voted_on = -1, None, -1
 
-    def may_begin(self, epoch: Epoch) -> bool:
-        """Return True if the main thread may begin an epoch, and note that it does. If False, it must ask again."""
+    def may_begin(self, epoch: Epoch, committed: Epoch | None = None) -> bool:
+        """Return True if the main thread may begin an epoch, and note that it does. If False, it must ask again.
+
+        `committed` is the boundary up to which all epochs are committed, if that may be below `epoch`. No checkpoint
+        may be written of a later one.
+        """
+        committed = epoch if committed is None else min(epoch, committed)
         if (self.is_paused or (self.is_shut and epoch != self._passes)) and self.plan().is_due(epoch):
-            self.waiting = epoch
+            self.waiting = epoch if committed == epoch else None
             return False
-        self.begun, self.waiting = epoch, None
+        self.begun, self.waiting = committed, None
         return True

@@ -100,7 +100,7 @@ class HostSnapshots:
             task, boundary, generation, exit_status = snapshot
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
             replica = replicas[task]
-            if replica.calls or not writer.repeat(boundary, generation, noted):
+            if replica.calls or replica.in_flight or not writer.repeat(boundary, generation, noted):
                 self._write(writer, snapshot, noted, replicas.parts(task))
                 if replica.has_only_arrays:
                     writer.prepare(replica.arrays)

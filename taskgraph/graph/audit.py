@@ -171,6 +171,11 @@ class GraphAudit:
         cost_s, self._cost_s = self._cost_s, 0.0
         return self._boundary + next_look(epochs, began - self._began, cost_s) - 1
 
+    def add_finding(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that the engine has found not to be protected."""
+        self._note(subject, Gap(subject, why, remedy))
+        self._report()
+
     def close(self) -> None:
         """Stop watching the tasks."""
         self._is_watching = False

@@ -77,6 +77,7 @@ class Job(BaseJob):
         An option is unknown or out of bounds.
     """
 
+    _runs_ahead = True
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
     _is_main = False

@@ -7,6 +7,7 @@ next: noise, and work that wanders from task to task, do not pass that test.
 
 from __future__ import annotations
 
+import math
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
@@ -21,13 +22,15 @@ SAMPLE_S = 0.2
 """The shortest sample, in seconds."""
 GAIN = 0.1
 """A move has to save this share of an epoch."""
+WAITS_SAMPLE_S, WAITS_SHARE = 2.0, 0.2
+"""A job is told of the lookahead if all ranks wait for this share of two samples of so many seconds."""
 PAYS = 2.0
 """The epochs that are left have to save so many times what a move costs."""
 _AGREE_S = 0.1
 """About how long the two decisions of a move take, in seconds."""
 _REPEATED = 4
 """About so many epochs run again in these two."""
-_HEAD = struct.Struct("<?dq")
+_HEAD = struct.Struct("<?ddq")
 
 
 def next_window(epochs: int) -> int:
@@ -47,34 +50,59 @@ class Report:
         False if one of them has found state that a move would lose.
     setup_s
         The longest time that one of them may need to build, restore and copy its tasks.
+    waited_s
+        The least time that one of them has waited for commits.
     """
 
     tasks: Sequence[TaskId]
     seconds: Sequence[float]
     is_protected: bool = True
     setup_s: float = 0.0
+    waited_s: float = 0.0
 
     def encode(self) -> bytes:
         """Encode the message."""
-        head = _HEAD.pack(self.is_protected, self.setup_s, len(self.tasks))
+        head = _HEAD.pack(self.is_protected, self.setup_s, self.waited_s, len(self.tasks))
         return head + array("q", self.tasks).tobytes() + array("d", self.seconds).tobytes()
 
     @classmethod
     def decode(cls, data: bytes) -> Report:
         """Decode the message."""
-        is_protected, setup_s, count = _HEAD.unpack_from(data)
+        is_protected, setup_s, waited_s, count = _HEAD.unpack_from(data)
         middle = _HEAD.size + 8 * count
-        return cls(array("q", data[_HEAD.size : middle]), array("d", data[middle:]), is_protected, setup_s)
+        return cls(array("q", data[_HEAD.size : middle]), array("d", data[middle:]), is_protected, setup_s, waited_s)
 
 
 def joined(reports: Iterable[Report]) -> Report:
     """Return one report for the ranks of several."""
     tasks, seconds, is_protected, setup_s = array("q"), array("d"), True, 0.0
+    waited_s = math.inf
     for report in reports:
         tasks.extend(report.tasks)
         seconds.extend(report.seconds)
         is_protected, setup_s = is_protected and report.is_protected, max(setup_s, report.setup_s)
-    return Report(tasks, seconds, is_protected, setup_s)
+        waited_s = min(waited_s, report.waited_s)
+    return Report(tasks, seconds, is_protected, setup_s, waited_s)
+
+
+class CommitWaits:
+    """Finds out on the root whether a lookahead would pay, from the reports of a generation that begins `now`.
+
+    A rank that always has the most work waits only for the messages of the commit, and a lookahead cannot help it. So
+    what it can save is what even the rank that waits least waits: for latency, and for ranks that are late in turns.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._began, self._waited_s, self._share = now, 0.0, 0.0
+
+    def add(self, report: Report, now: float) -> float:
+        """Take in the report of all ranks. Return the share of the time that they have waited in both last samples."""
+        self._waited_s += report.waited_s
+        if now - self._began < WAITS_SAMPLE_S:
+            return 0.0
+        before, self._share = self._share, min(self._waited_s / (now - self._began), 1.0)
+        self._began, self._waited_s = now, 0.0
+        return min(before, self._share)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,8 @@ The commit also checks the graph. An epoch that all ranks have finished has no c
 channel: such an epoch blocks. An out channel without its in channel is found by `Contribution.balance`. Then the epoch
 is not committed, and the root looks for the channel (`ExplainMismatch`).
 
+With a lookahead, a contribution and a commit cover a stride of several epochs (`taskgraph.protocol.strides`).
+
 Contributions and commits are tuples, not dataclasses: every rank makes some in every epoch.
 """
 
@@ -16,6 +18,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import reduce
+from operator import and_
 from typing import NamedTuple
 
 from taskgraph.errors import GraphError
@@ -26,13 +30,11 @@ from taskgraph.protocol.inventory import NO_END, CommitPoint
 from taskgraph.protocol.messages import ExplainMismatch, RankAction, RecordCommit, Send, Topic
 from taskgraph.protocol.replication import OwnSnapshots
 from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
+from taskgraph.protocol.strides import UNBOUNDED, Strides
 from taskgraph.protocol.tree import tree_place
 
-UNBOUNDED: Epoch = 2**62
-"""The watermark of a rank that runs no task, so that it does not limit the minimum."""
-
-_CONTRIBUTION = struct.Struct("<q??BQqqB")
-_VERDICT = struct.Struct("<q?BqqB")
+_CONTRIBUTION = struct.Struct("<qQ?BQqqBB?")
+_VERDICT = struct.Struct("<q?BqqBB?")
 _WATERMARKS = struct.Struct("<qq")
 
 
@@ -42,9 +44,9 @@ class Contribution(NamedTuple):
     Attributes
     ----------
     epoch
-        The finished epoch.
+        The finished epoch, or the first one of the finished stride.
     idle
-        Whether none of its tasks composed anything in that epoch.
+        A bit for each epoch of the stride, from the lowest: whether none of its tasks composed anything in it.
     last
         Whether one of its tasks has asked for the end of the job.
     status
@@ -57,17 +59,23 @@ class Contribution(NamedTuple):
     committed_called
         ``committed`` has returned for all epochs below, on all of its tasks.
     vote
-        The highest `Vote` on a snapshot at the end of the next epoch.
+        The highest `Vote` on a snapshot at the end of the next stride.
+    length
+        The number of epochs of the stride. If the job ends within it, only a rank without tasks reports all of them.
+    needs_lockstep
+        Whether one of the ranks has found state that is not protected.
     """
 
     epoch: Epoch
-    idle: bool
+    idle: int
     last: bool
     status: int
     balance: int = 0
     safe: Epoch = UNBOUNDED
     committed_called: Epoch = UNBOUNDED
     vote: int = Vote.LATER
+    length: int = 1
+    needs_lockstep: bool = False
 
     def encode(self) -> bytes:
         """Encode the message to the parent."""
@@ -80,9 +88,18 @@ class Contribution(NamedTuple):
 
     def merged(self, others: Collection[Contribution]) -> Contribution:
         """Return the contribution of this rank and `others` together."""
-        _, idle, last, status, balance, safe, called, vote = zip(self, *others, strict=True)
+        _, idle, last, status, balance, safe, called, vote, length, lockstep = zip(self, *others, strict=True)
         return Contribution(
-            self.epoch, all(idle), any(last), max(status), sum(balance) % 2**64, min(safe), min(called), max(vote)
+            self.epoch,
+            reduce(and_, idle),
+            any(last),
+            max(status),
+            sum(balance) % 2**64,
+            min(safe),
+            min(called),
+            max(vote),
+            min(length),
+            any(lockstep),
         )
 
 
@@ -92,15 +109,17 @@ class Commit(NamedTuple):
     Attributes
     ----------
     epoch
-        The committed epoch.
+        The committed epoch, or the first one of the committed stride.
     last
-        Whether it is the last epoch of the job.
+        Whether the job ends after it.
     status
         The status of the job if `last`, else 0.
     safe, committed_called
         The lowest watermarks of all ranks.
     vote
         The highest `Vote` of all ranks.
+    length, needs_lockstep
+        As in `Contribution`.
     """
 
     epoch: Epoch
@@ -109,6 +128,8 @@ class Commit(NamedTuple):
     safe: Epoch = -1
     committed_called: Epoch = -1
     vote: int = Vote.LATER
+    length: int = 1
+    needs_lockstep: bool = False
 
     def encode(self) -> bytes:
         """Encode the message to the children."""
@@ -201,13 +222,16 @@ def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
     """
     if merged.balance:
         return None
-    last = merged.last or (epochs is not None and merged.epoch + 1 >= epochs)
-    if merged.idle and not last:
+    last = merged.last or (epochs is not None and merged.epoch + merged.length >= epochs)
+    busy = merged.length - 1 if last else merged.length  # the epochs in which some task has to compose something
+    if merged.idle % 2**busy:
+        epoch = merged.epoch + next(bit for bit in range(busy) if merged.idle >> bit & 1)
         raise GraphError(
-            f"no task composed anything in epoch {merged.epoch}: compose a processor, or call ctx.shutdown()",
-            epoch=merged.epoch,
+            f"no task composed anything in epoch {epoch}: compose a processor, or call ctx.shutdown()", epoch=epoch
         )
-    return Commit(merged.epoch, last, merged.status if last else 0, merged.safe, merged.committed_called, merged.vote)
+    watermarks = merged.safe, merged.committed_called
+    status = merged.status if last else 0
+    return Commit(merged.epoch, last, status, *watermarks, merged.vote, merged.length, merged.needs_lockstep)
 
 
 class CommitTree:
@@ -324,16 +348,25 @@ class CommitProgress:
         Whether this rank has acted on a commit of this generation.
     plan
         The boundaries with a snapshot.
+    strides
+        The epochs that are committed together.
     """
 
     def __init__(
-        self, decision: Decision, rank: Rank, snapshots: OwnSnapshots, epochs: int | None, plan: SnapshotPlan
+        self,
+        decision: Decision,
+        rank: Rank,
+        snapshots: OwnSnapshots,
+        epochs: int | None,
+        plan: SnapshotPlan,
+        strides: Strides,
     ) -> None:
         self.tree = CommitTree(decision, rank)
         self._snapshots = snapshots
         self._generation = decision.generation
         self._epochs = epochs
         self.plan = plan.resumed(decision.safe, decision.boundary)
+        self.strides = strides
         self.committed = decision.boundary
         self.safe, self.committed_called = decision.safe, decision.committed_called
         self.exit_status = replication.ends_with(decision, epochs, NO_END)
@@ -406,8 +439,10 @@ class CommitProgress:
         """Act on a commit, and pass it on to the children."""
         if not self.tree.is_leaf:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
-        self.committed = commit.epoch + 1
-        self.plan = self.plan.after(commit.epoch, commit.vote)
+        self.committed = commit.epoch + commit.length
+        self.plan = self.plan.after(self.strides.after(self.committed), commit.vote)
+        if commit.needs_lockstep:
+            self.strides = self.strides.stopped_after(self.committed)
         self._awaits_first = False
         if commit.last:
             self.end_boundary, self.exit_status = self.committed, commit.status

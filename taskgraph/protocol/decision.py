@@ -19,6 +19,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
 
 
@@ -39,6 +40,10 @@ class Decision:
         The work of each task, as the user has given it or the job has measured it. Empty: it is not known.
     is_move
         Whether the generation begins without a death (`taskgraph.protocol.moves`).
+    lookahead
+        How many epochs a rank may run ahead of the last commit (`taskgraph.protocol.strides`).
+    repeat
+        The epochs that had run ahead and are repeated in lockstep, or None.
     boundary
         The boundary to resume from.
     holders
@@ -79,6 +84,8 @@ class Decision:
     layout: Layout
     weights: tuple[int, ...] = ()
     is_move: bool = False
+    lookahead: int = 0
+    repeat: Repeat | None = None
     boundary: Epoch
     holders: tuple[frozenset[Host], ...]
     rebuild: tuple[TaskId, ...] = ()
@@ -132,6 +139,8 @@ class Decision:
                 "layout": _counted(self.layout.runs),
                 "weights": counted(self.weights),
                 "move": self.is_move,
+                "lookahead": self.lookahead,
+                "repeat": self.repeat,
                 "boundary": self.boundary,
                 "holders": _counted(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
@@ -171,6 +180,8 @@ class Decision:
                 layout=Layout(spread(_uncounted(*read["layout"]))),
                 weights=spread(read["weights"]),
                 is_move=bool(read["move"]),
+                lookahead=int(read.get("lookahead", 0)),
+                repeat=Repeat(*map(int, read["repeat"])) if read.get("repeat") else None,
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
                 rebuild=_between(read["rebuild"]),
@@ -226,6 +237,7 @@ def initial_decision(
     checkpoint: Name | None = None,
     committed_called: Epoch = 0,
     stateless: Iterable[TaskId] = (),
+    lookahead: int = 0,
     by: str = "start",
 ) -> Decision:
     """Return the decision of generation 0: `init` builds every task, and the checkpoint fills it if there is one.
@@ -241,6 +253,7 @@ def initial_decision(
         generation=0,
         host_of=dict(sorted(host_of.items())),
         layout=layout,
+        lookahead=lookahead,
         boundary=first,
         holders=(frozenset(),) * tasks,
         rebuild=tuple(range(tasks)),

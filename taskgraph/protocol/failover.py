@@ -581,7 +581,7 @@ class Failover:
     # ---- the next generation ----
 
     def ask_move(self, generation: Generation, move: Move) -> FailoverActions:
-        """Ask for a move that ends a generation; on its root."""
+        """Ask for a move that ends a generation. The first request counts."""
         self._has_asked_for_move = True
         return (Transact(etcd_keys.request_move(etcd_keys.MoveRequested(generation + 1, move))),)
 

@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.errors import GraphError
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
 
 
 class Ends(NamedTuple):
@@ -101,7 +101,7 @@ def _check_members(collective: CollectiveId, members: _Members, epoch: Epoch) ->
         present = min(task for tasks in ends.values() for task in tasks)
         raise GraphError(
             f"task {present} composed {collective}, but task {missing} composed no processor that {verb}, with this "
-            f"collective among its {side}: {has}",
+            f"collective among its {side}{_when(collective, epoch, is_sender=side == 'outs')}: {has}",
             task=missing,
             epoch=epoch,
             channel=collective,
@@ -114,16 +114,21 @@ def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[C
         here, there, other, way = channel.destination, channel.source, "out", "to"
     else:
         here, there, other, way = channel.source, channel.destination, "in", "from"
-    tags: list[Tag] = [c.tag for c in declared if (c.source, c.destination) == channel[:2]]
+    tags = [c.tag for c in declared if (c.source, c.destination) == channel[:2]]
     more = f" and {len(tags) - _SHOWN} more" if len(tags) > _SHOWN else ""
     composed = f"only {', '.join(map(repr, tags[:_SHOWN]))}{more}" if tags else "none"
     return GraphError(
         f"task {here} composed the {side} channel {channel}, but task {there} composed no {other} channel of that tag "
-        f"{way} task {here}: it has {composed}",
+        f"{way} task {here}{_when(channel, epoch, is_sender=side == 'in')}: it has {composed}",
         task=here,
         epoch=epoch,
         channel=channel,
     )
+
+
+def _when(channel: ChannelId | CollectiveId, epoch: Epoch, *, is_sender: bool) -> str:
+    """Return words for the epoch in which an end of a channel with a delay is missing."""
+    return f" in epoch {epoch - delay_of(channel) if is_sender else epoch}" if delay_of(channel) else ""
 
 
 def _check_order(
@@ -139,9 +144,10 @@ def _check_order(
         for index in range(len(graph)):
             before[task, index] = {(task, index - 1)} if index else set()
     for channel, sender in senders.items():
-        before[receivers[channel]].add(sender)
+        if not delay_of(channel):
+            before[receivers[channel]].add(sender)
     for collective, ends in members.items():
-        before[collective] = set(ends["outs"].items())
+        before[collective] = set() if delay_of(collective) else set(ends["outs"].items())
         for receiver in ends["ins"].items():
             before[receiver].add(collective)
     try:

@@ -9,7 +9,6 @@ between them. Only then does the root ask for the graphs.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.ids import Epoch, Rank, TaskId
@@ -36,7 +35,7 @@ class Activity(NamedTuple):
     is_finished
         Whether these ranks have done all their work of the epoch.
     is_receiving
-        Whether a long value is on its way to one of them, which may take any time.
+        Whether one of them waits for a long value or for a free slot, which may take any time.
     """
 
     events: int
@@ -83,16 +82,6 @@ class Answers:
         return merged(self._answers.values()) if self._answers.keys() == self._ranks else None
 
 
-class Finding(Enum):
-    """What the root concludes from a probe."""
-
-    FINISHED = auto()
-    MOVING = auto()
-    STUCK = auto()
-
-
-def finding(before: Activity | None, now: Activity) -> Finding:
-    """Judge an epoch by the answers to the newest probe, and to the one before if there was one."""
-    if now.is_finished:
-        return Finding.FINISHED
-    return Finding.STUCK if now == before and not now.is_receiving else Finding.MOVING
+def is_stuck(before: Activity | None, now: Activity) -> bool:
+    """Return True if nothing can happen any more, given the answers to the newest probe and to the one before."""
+    return now == before and not now.is_finished and not now.is_receiving

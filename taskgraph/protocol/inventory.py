@@ -81,7 +81,7 @@ class HostInventory:
     Attributes
     ----------
     entered
-        The newest epoch that a rank of the host has entered. All epochs before it are committed.
+        The newest epoch that a rank of the host has entered. Without a lookahead, all before it are committed.
     """
 
     host: Host

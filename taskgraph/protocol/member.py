@@ -4,7 +4,8 @@
 (`taskgraph.engine.worker.worker`) reports events and executes the actions.
 
 Rule 1: between two generations a rank only waits, for the next decision or for the end.
-Rule 2: an epoch begins when the one before is committed and its snapshot, if one is due, is complete.
+Rule 2: an epoch begins when the one before is committed and its snapshot, if one is due, is complete. With a
+lookahead the same holds for strides of epochs, but one stride earlier (`taskgraph.protocol.strides`).
 Rule 3: ``init``, ``committed`` and ``exit`` are never called while an epoch runs.
 
 `FastMember` is the member that jobs use. In nearly all epochs every rank finishes, no task asks for the end, and each
@@ -17,11 +18,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import Protocol
 
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 from taskgraph.protocol import replication
-from taskgraph.protocol.commit import UNBOUNDED, Commit, CommitProgress, Contribution, Watermarks
+from taskgraph.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History
@@ -46,6 +48,7 @@ from taskgraph.protocol.messages import (
 )
 from taskgraph.protocol.replication import OwnSnapshots, Sending, arrived
 from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan, Vote
+from taskgraph.protocol.strides import UNBOUNDED, Strides, may_finish
 
 
 class RankPhase(Enum):
@@ -102,9 +105,15 @@ class CommitCallbacks:
         self.lowest = min(self._next.values())
         return calls
 
-    def catch_up(self, safe: Epoch) -> None:
-        """Take over from the fast path that all calls below `safe` have been made."""
-        self._next = dict.fromkeys(self._next, safe)
+    def level(self, safe: Epoch) -> Epoch | None:
+        """Return the boundary, at most `safe`, up to which all tasks have had their calls; None if they differ."""
+        if self.lowest >= safe:
+            return safe
+        return self.lowest if max(self._next.values()) == self.lowest else None
+
+    def catch_up(self, called: Epoch) -> None:
+        """Take over from the fast path that all calls below `called` have been made."""
+        self._next = dict.fromkeys(self._next, called)
         self.lowest = min(self._next.values(), default=UNBOUNDED)
 
     def exited(self, tasks: Iterable[TaskId], end: Epoch) -> None:
@@ -134,19 +143,24 @@ class Member:
         The number of epochs of the job; None: it ends when a task asks for it.
     every
         Epochs between two snapshots; None: the ranks vote (`taskgraph.protocol.snapshot_plan`).
+    checkpoint_every
+        Epochs between two checkpoints, if that is a number. No stride passes such a boundary.
 
     Attributes
     ----------
     generation
         The newest generation that this rank has adopted; -1 if none.
     boundary
-        The newest boundary that this rank has reached.
+        The newest boundary that this rank has reached at the end of a stride.
     """
 
-    def __init__(self, rank: Rank, host: Host, *, epochs: int | None, every: int | None) -> None:
+    def __init__(
+        self, rank: Rank, host: Host, *, epochs: int | None, every: int | None, checkpoint_every: int | None = None
+    ) -> None:
         self._rank = rank
         self._host = host
-        self._epochs = epochs
+        self._epochs = self._job_epochs = epochs
+        self._grid = every or checkpoint_every
         self._first_plan = SnapshotPlan(every)
         self._exited: set[TaskId] = set()
         self.phase = RankPhase.AWAY
@@ -171,8 +185,28 @@ class Member:
 
     @property
     def saves_next(self) -> bool:
-        """Whether the boundary at the end of the running epoch has a snapshot."""
-        return self._progress.plan.is_due(self.boundary + 1)
+        """Whether the boundary at the end of the running stride has a snapshot."""
+        return self._progress.plan.is_due(self.strides.after(self.boundary))
+
+    @property
+    def strides(self) -> Strides:
+        """The epochs that are committed together."""
+        return self._progress.strides
+
+    @property
+    def committed(self) -> Epoch:
+        """The boundary up to which this rank knows all epochs to be committed."""
+        return self._progress.committed
+
+    @property
+    def may_finish(self) -> bool:
+        """Whether `finished` may be called for the running stride."""
+        return may_finish(self.boundary, self._progress.committed) or self._progress.end_boundary >= 0
+
+    @property
+    def lacks_slot(self) -> bool:
+        """Whether this rank waits for nothing but a free slot, which comes once the backups have their copies."""
+        return self.phase is RankPhase.WAITING and self._snapshots.are_pending and self.committed >= self.boundary
 
     @property
     def safe(self) -> Epoch:
@@ -201,11 +235,15 @@ class Member:
         history = {generation: at for generation, at in history.items() if generation <= decision.generation}
         self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
         self._tasks = self._snapshots.tasks
-        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan)
+        repeat = decision.repeat
+        self._fixed_status = NO_END if repeat is None else repeat.status
+        self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
+        strides = Strides.of_generation(decision.lookahead, self._grid, decision.boundary, repeat, self._epochs)
+        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan, strides)
         self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
         self._callbacks = CommitCallbacks()
-        self._idle, self._asked, self._balance, self._vote = False, NO_END, 0, int(Vote.LATER)
+        self._asked = NO_END
         self._contributed = True
         self._finishing = False
         restore = self._snapshots.restore
@@ -234,21 +272,43 @@ class Member:
 
     # ---- from one epoch to the next ----
 
-    def finished(self, idle: bool, asked: int, balance: int = 0, vote: int = Vote.LATER) -> RankActions:
+    def finished(
+        self,
+        idle: int,
+        asked: int,
+        balance: int = 0,
+        vote: int = Vote.LATER,
+        reached: Epoch | None = None,
+        needs_lockstep: bool = False,
+    ) -> RankActions:
         """Continue after `RunEpoch`.
 
         Parameters
         ----------
-        idle
-            Whether none of the tasks of this rank composed anything.
         asked
-            The highest status that one of its tasks has asked the job to end with, or `NO_END`.
-        balance, vote
+            The highest status that one of the tasks of this rank has asked the job to end with, or `NO_END`.
+        reached
+            The boundary at which the tasks have stopped, if that is not the end of their stride.
+        idle, balance, vote, needs_lockstep
             See `Contribution`.
         """
-        self.boundary += 1
-        self._idle, self._asked, self._balance, self._vote = idle, asked, balance, vote
-        self._contributed = False
+        if self._progress.end_boundary >= 0:  # the stride before was the last: this one was empty, or had no tasks
+            return self._advance([]) if self.phase is RankPhase.RUNNING else NOTHING
+        start = self.boundary
+        self.boundary = self.strides.after(start) if reached is None else reached
+        if self._fixed_status != NO_END:
+            asked = self._fixed_status if self.boundary == self._epochs else NO_END
+        self._asked, self._contributed = asked, False
+        self._report = Contribution(
+            start,
+            idle,
+            asked != NO_END,
+            max(asked, 0),
+            balance,
+            vote=vote,
+            length=self.boundary - start,
+            needs_lockstep=needs_lockstep,
+        )
         self._snapshots.reached(self.boundary, self._progress.plan)
         return self._advance([])
 
@@ -266,10 +326,13 @@ class Member:
         if not can_save and not self._contributed:
             self._contribute(actions)
             can_save = snapshots.can_begin  # at the root, the contribution may commit the epoch and free a slot
+        if 0 <= progress.end_boundary < self.boundary:  # a rank without tasks does not stop within a stride
+            self.boundary = progress.end_boundary
+        runs_ahead = self._asked == NO_END and progress.strides.runs_ahead(self.boundary)
         if can_save:
             actions.append(self._take_snapshot())
             self.phase = RankPhase.SAVING
-        elif progress.committed < self.boundary or snapshots.are_pending:
+        elif (progress.committed < self.boundary and not runs_ahead) or snapshots.are_pending:
             self.phase = RankPhase.WAITING
             actions += self._callbacks.due(progress.final)
         elif self.boundary == progress.end_boundary:
@@ -295,10 +358,8 @@ class Member:
 
     def _contribute(self, actions: list[RankAction]) -> None:
         self._contributed = True
-        last = self._asked != NO_END
-        status = max(self._asked, 0)
-        own = Contribution(self.boundary - 1, self._idle, last, status, self._balance, *self._watermarks(), self._vote)
-        self._progress.contribute(own, actions)
+        safe, called = self._watermarks()
+        self._progress.contribute(self._report._replace(safe=safe, committed_called=called), actions)
 
     def _send_watermarks(self, actions: list[RankAction]) -> None:
         self._progress.send_watermarks(self._watermarks, actions)
@@ -486,7 +547,23 @@ class CommitState(Protocol):
 
     @property
     def safe(self) -> Epoch:
-        """The newest safe boundary that this rank has received. It has called ``committed`` for all epochs below."""
+        """The newest safe boundary that this rank has received."""
+
+    @property
+    def called(self) -> Epoch:
+        """The boundary up to which this rank has called ``committed``. With a lookahead, `safe` may be higher."""
+
+    @property
+    def called_then(self) -> Epoch:
+        """The value of `called` when this rank finished its last stride."""
+
+    @property
+    def reached(self) -> Epoch:
+        """The newest boundary that this rank has reached."""
+
+    @property
+    def begun(self) -> Epoch:
+        """The boundary at which its newest stride has begun."""
 
     @property
     def committed_called(self) -> Epoch:
@@ -497,8 +574,8 @@ class CommitState(Protocol):
         """Whether this rank has finished the epoch and waits for its commit."""
 
     @property
-    def idle(self) -> bool:
-        """Whether none of its tasks composed anything in the last epoch that it finished."""
+    def idle(self) -> int:
+        """See `Contribution`, for the last epoch that this rank finished."""
 
     @property
     def balance(self) -> int:
@@ -529,7 +606,7 @@ class CommitState(Protocol):
         """The watermarks (safe, committed_called) of the subtree that this rank sent last."""
 
     @property
-    def contributions(self) -> Mapping[Rank, tuple[bool, int, Epoch, Epoch, int]]:
+    def contributions(self) -> Mapping[Rank, tuple[int, int, Epoch, Epoch, int]]:
         """The contributions of children to the current epoch: (idle, balance, safe, committed_called, vote) by rank."""
 
     @property
@@ -547,32 +624,34 @@ class CommitState(Protocol):
     def stop(self) -> None:
         """Leave all further events to `Member`."""
 
-    def finished(self, idle: bool, balance: int, vote: int) -> int:
+    def finished(self, idle: int, balance: int, vote: int) -> int:
         """Handle the end of the epoch on this rank. Its snapshot, if one is due, is complete."""
 
     def received(self, source: Rank, topic: int, data: bytes) -> int:
         """Handle a control message."""
 
 
-MakeCommitState = Callable[
-    [
-        Rank | None,
-        tuple[Rank, ...],
-        bool,
-        Epoch | None,
-        int | None,
-        int,
-        Epoch,
-        Epoch,
-        Epoch,
-        Epoch,
-        tuple[tuple[TaskId, Rank, Epoch], ...],
-        tuple[Epoch, ...],
-    ],
-    CommitState,
-]
-"""Makes a `CommitState`. Parameters: parent, children, whether this rank runs tasks, epochs, every, `SLOTS`, committed,
-safe, committed_called, boundary of the newest snapshot, `Replication.backups`, `SnapshotPlan.chosen`."""
+class MakeCommitState(Protocol):
+    """Makes a `CommitState`. `taskgraph._native.fast_commit.FastCommit` explains the parameters."""
+
+    def __call__(
+        self,
+        parent: Rank | None,
+        children: tuple[Rank, ...],
+        has_tasks: bool,
+        epochs: int | None,
+        every: int | None,
+        slots: int,
+        committed: Epoch,
+        safe: Epoch,
+        committed_called: Epoch,
+        saved: Epoch,
+        backups: tuple[tuple[TaskId, Rank, Epoch], ...],
+        chosen: tuple[Epoch, ...],
+        strides: tuple[int, int, Epoch, Epoch],
+        called: Epoch,
+    ) -> CommitState:
+        """Return the state of a rank that is in the stride which begins at `committed`."""
 
 
 class FastMember(Member):
@@ -580,7 +659,7 @@ class FastMember(Member):
 
     Parameters
     ----------
-    rank, host, epochs, every
+    rank, host, epochs, every, checkpoint_every
         See `Member`.
     fast_commit
         Makes the state of the fast path.
@@ -592,9 +671,16 @@ class FastMember(Member):
     """
 
     def __init__(
-        self, rank: Rank, host: Host, *, epochs: int | None, every: int | None, fast_commit: MakeCommitState
+        self,
+        rank: Rank,
+        host: Host,
+        *,
+        epochs: int | None,
+        every: int | None,
+        fast_commit: MakeCommitState,
+        checkpoint_every: int | None = None,
     ) -> None:
-        super().__init__(rank, host, epochs=epochs, every=every)
+        super().__init__(rank, host, epochs=epochs, every=every, checkpoint_every=checkpoint_every)
         self._make_fast_commit = fast_commit
         self.fast_commit: CommitState | None = None
         self._sends_copies = False
@@ -609,8 +695,19 @@ class FastMember(Member):
 
     @property
     def saves_next(self) -> bool:
-        """Whether the boundary at the end of the running epoch has a snapshot."""
+        """Whether the boundary at the end of the running stride has a snapshot."""
         return super().saves_next if self.fast_commit is None else self.fast_commit.saves_next
+
+    @property
+    def committed(self) -> Epoch:
+        """The boundary up to which this rank knows all epochs to be committed."""
+        return super().committed if self.fast_commit is None else self.fast_commit.committed
+
+    @property
+    def may_finish(self) -> bool:
+        """Whether `finished` may be called for the running stride."""
+        fast = self.fast_commit
+        return super().may_finish if fast is None else may_finish(fast.begun, fast.committed)
 
     @property
     def safe(self) -> Epoch:
@@ -634,19 +731,26 @@ class FastMember(Member):
         self._stop_fast_path()
         return super().adopt(decision, history, held)
 
-    def finished(self, idle: bool, asked: int, balance: int = 0, vote: int = Vote.LATER) -> RankActions:
+    def finished(
+        self,
+        idle: int,
+        asked: int,
+        balance: int = 0,
+        vote: int = Vote.LATER,
+        reached: Epoch | None = None,
+        needs_lockstep: bool = False,
+    ) -> RankActions:
         """Continue after `RunEpoch`.
 
         On the fast path, the actions that follow a snapshot come in the same tuple as `TakeSnapshot`.
         """
         fast = self.fast_commit
-        if fast is None:
-            return super().finished(idle, asked, balance, vote)
-        if asked != NO_END:
+        if fast is not None and (asked != NO_END or reached is not None or needs_lockstep):
             self._catch_up(fast)
-            return super().finished(idle, asked, balance, vote)
-        boundary, called, commit_point = fast.committed + 1, fast.safe, self._commit_point(fast)
-        actions = self._after(fast, fast.finished(idle, balance, vote), called)
+        if fast is None or self.fast_commit is None:
+            return super().finished(idle, asked, balance, vote, reached, needs_lockstep)
+        boundary, called, commit_point = self.strides.after(fast.committed), fast.called, self._commit_point(fast)
+        actions = self._after(fast, partial(fast.finished, idle, balance, vote))
         if actions is None:
             return super().finished(idle, asked, balance, vote)
         due = replication.due(boundary, self.plan, self._tasks)
@@ -664,11 +768,13 @@ class FastMember(Member):
         """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
         fast = self.fast_commit
         if fast is not None:
-            called = fast.safe
-            actions = self._after(fast, fast.received(source, topic, data), called)
+            actions = self._after(fast, partial(fast.received, source, topic, data))
             if actions is not None:
                 return actions
-        return super().receive(source, topic, data)
+        actions = super().receive(source, topic, data)
+        if self.fast_commit is None and self.phase is RankPhase.RUNNING and self.strides.runs_ahead(self.boundary):
+            self._try_fast_path()  # a rank that runs ahead gets its commits within a stride
+        return actions
 
     def copy_arrived(
         self,
@@ -700,15 +806,10 @@ class FastMember(Member):
 
     # ---- actions of the fast path ----
 
-    def _after(self, fast: CommitState, step: int, called: Epoch) -> RankActions | None:
-        """Return the actions that follow an event. If `Member` has to handle it, catch up and return None.
-
-        Parameters
-        ----------
-        called
-            The value of `CommitState.safe` before the event.
-        """
-        place = self._tree.place
+    def _after(self, fast: CommitState, event: Callable[[], int]) -> RankActions | None:
+        """Give the fast path an event, and return the actions. If `Member` must handle it, catch up and return None."""
+        place, called, begun = self._tree.place, fast.called, fast.begun
+        step = event()
         actions: list[RankAction] = []
         if step == _UP:
             assert place.parent is not None
@@ -716,14 +817,15 @@ class FastMember(Member):
         elif step == _DOWN:
             actions += [Send(child, Topic.COMMIT, fast.message) for child in place.children]
             actions.append(RecordCommit(self._commit_point(fast)))
-            if fast.safe > called:
-                actions += [CallCommitted(task, called, fast.safe) for task in self._tasks]
-            actions.append(RunEpoch(fast.committed))
         elif step != _NOTED:
             self._catch_up(fast)
             return None
-        self.boundary = fast.committed + fast.has_finished
-        self.phase = RankPhase.WAITING if fast.has_finished else RankPhase.RUNNING
+        if fast.called > called:
+            actions += [CallCommitted(task, called, fast.called) for task in self._tasks]
+        if fast.begun > begun:
+            actions.append(RunEpoch(fast.begun))
+        self.boundary = fast.reached
+        self.phase = RankPhase.RUNNING if fast.begun == fast.reached else RankPhase.WAITING
         return tuple(actions)
 
     def _commit_point(self, fast: CommitState) -> CommitPoint:
@@ -739,32 +841,37 @@ class FastMember(Member):
 
     def _advance(self, actions: list[RankAction]) -> RankActions:
         advanced = super()._advance(actions)
-        if self.phase is RankPhase.RUNNING and self._is_settled:
-            place, progress, backups = self._tree.place, self._progress, self._snapshots.backups
-            self._sends_copies, self._choices = bool(backups), progress.plan.choices
-            self.fast_commit = self._make_fast_commit(
-                place.parent,
-                place.children,
-                bool(self._tasks),
-                self._epochs,
-                progress.plan.every,
-                SLOTS,
-                self.boundary,
-                progress.safe,
-                progress.committed_called,
-                self._snapshots.saved if self._tasks else self.boundary,
-                backups,
-                progress.plan.chosen,
-            )
+        if self.phase is RankPhase.RUNNING:
+            self._try_fast_path()
         return advanced
 
-    @property
-    def _is_settled(self) -> bool:
-        """Whether the next epoch can use the fast path: it is not the last, and nothing is left over from before."""
-        safe = self._progress.safe
-        if self.boundary + 1 == self._epochs or not self._progress.is_settled:
-            return False
-        return self._snapshots.are_settled(safe, self._progress.plan) and self._callbacks.lowest >= safe
+    def _try_fast_path(self) -> None:
+        """Begin the fast path if the running stride is not the last, and nothing is left over from before it."""
+        place, progress = self._tree.place, self._progress
+        if progress.committed != self.boundary or self.strides.after(self.boundary) == self._epochs:
+            return
+        if not progress.is_settled or not self._snapshots.are_settled(progress.safe, progress.plan):
+            return
+        if (called := self._callbacks.level(progress.safe)) is None:
+            return
+        backups = self._snapshots.backups
+        self._sends_copies, self._choices = bool(backups), progress.plan.choices
+        self.fast_commit = self._make_fast_commit(
+            parent=place.parent,
+            children=place.children,
+            has_tasks=bool(self._tasks),
+            epochs=self._epochs,
+            every=progress.plan.every,
+            slots=SLOTS,
+            committed=self.boundary,
+            safe=progress.safe,
+            committed_called=progress.committed_called,
+            saved=self._snapshots.saved if self._tasks else self.boundary,
+            backups=backups,
+            chosen=progress.plan.chosen,
+            strides=self.strides,
+            called=called,
+        )
 
     def _catch_up(self, fast: CommitState) -> None:
         """Stop the fast path, and bring the state of `Member` up to date.
@@ -778,12 +885,13 @@ class FastMember(Member):
             self._progress.catch_up(fast.committed, fast.safe, fast.committed_called)
             self._tree.catch_up(Watermarks(*fast.reported_watermarks), fast.child_watermarks)
             self._snapshots.catch_up(fast.committed, fast.safe, self.generation, self._progress.plan)
-            self._callbacks.catch_up(fast.safe)
+            self._callbacks.catch_up(fast.called_then if fast.has_finished else fast.called)
         acked = fast.acked
         for task, backup, when_finished, _ in acked:
             self._acked(backup, task, when_finished)
-        for child, (idle, *rest) in fast.contributions.items():
-            contribution = Contribution(fast.committed, idle, False, 0, *rest)
+        length = self.strides.after(fast.committed) - fast.committed
+        for child, (idle, balance, safe, called, vote) in fast.contributions.items():
+            contribution = Contribution(fast.committed, idle, False, 0, balance, safe, called, vote, length)
             self._progress.contributed(child, contribution, self._watermarks, [])
         if fast.has_finished:
             super().finished(fast.idle, NO_END, fast.balance, fast.vote)

@@ -59,6 +59,12 @@ class Topic(IntEnum):
     """To a rank of an old generation: the newer generation does not include it. Valid in any generation."""
     TIMES = 14
     """To the parent: the times of the tasks of a subtree (`balance.Report`)."""
+    HALT = 15
+    """To all neighbors in the tree: with a lookahead, a task has asked for the end at a boundary (`halting`)."""
+    HALTED = 16
+    """To the parent: all ranks of a subtree have reached that boundary."""
+    HALT_CONFIRMED = 17
+    """To the children: no rank has gone past that boundary."""
     RESULTS = 20
     """What tasks have returned from ``exit``, or the main rank's request for that (`engine.worker.results`)."""
     WARNING = 21
@@ -229,13 +235,13 @@ class CallCommitted(NamedTuple):
 
 
 class RunEpoch(NamedTuple):
-    """Compose and run an epoch, then call `Member.finished`."""
+    """Compose and run the stride that begins with an epoch. Call `Member.finished` once `Member.may_finish`."""
 
     epoch: Epoch
 
 
 class ExplainMismatch(NamedTuple):
-    """At the root: end the job with an error that names a channel with one end only. The epoch is not committed."""
+    """At the root: end the job with an error that names a channel with one end only. The stride is not committed."""
 
     epoch: Epoch
 

@@ -21,6 +21,7 @@ from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Host, Rank
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout, relocate
+from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread
 
 
@@ -34,22 +35,26 @@ class Move:
         By task: the rank that shall run it, and its work (`taskgraph.protocol.weights.coarse`).
     why
         What the user is told of the gain.
+    repeat
+        If this is given, no task moves. The job only goes back, to repeat epochs that have run ahead.
     """
 
     primaries: tuple[Rank, ...]
     weights: tuple[int, ...]
     why: str = ""
+    repeat: Repeat | None = None
 
     def encode(self) -> bytes:
         """Return the value of the key ``gen/<g>/move``."""
-        return zlib.compress(json.dumps([counted(self.primaries), counted(self.weights), self.why]).encode())
+        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat
+        return zlib.compress(json.dumps(fields).encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Move:
         """Read the value of such a key. Raises ValueError if it is invalid."""
         try:
-            primaries, weights, why = json.loads(zlib.decompress(value))
-            return cls(spread(primaries), spread(weights), str(why))
+            primaries, weights, why, repeat = json.loads(zlib.decompress(value))
+            return cls(spread(primaries), spread(weights), str(why), Repeat(*map(int, repeat)) if repeat else None)
         except (TypeError, ValueError, zlib.error) as error:
             raise ValueError(f"not a move: {value[:80]!r}") from error
 

@@ -32,6 +32,7 @@ from taskgraph.protocol.history import History, current_of, in_current_history, 
 from taskgraph.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
 from taskgraph.protocol.moves import Move, is_ready, may_move, moved, oldest_for_move
 from taskgraph.protocol.placement import relocate
+from taskgraph.protocol.strides import known_committed
 from taskgraph.protocol.task_ranges import spread, tasks_of, to_ranges
 
 
@@ -79,7 +80,10 @@ def first_is_held(safe: Epoch, first: Epoch) -> bool:
 
 def newest_committed(before: Decision, inventories: Iterable[HostInventory], safe: Epoch) -> Epoch:
     """Return the boundary behind the last epoch that is known to be committed."""
-    known = (max(inventory.entered, inventory.commit_point.end_boundary) for inventory in inventories)
+    known = (
+        max(known_committed(inventory.entered, before.lookahead), inventory.commit_point.end_boundary)
+        for inventory in inventories
+    )
     return max(before.boundary, safe, *known)
 
 
@@ -327,7 +331,8 @@ def decide(
         return _lost(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = before.weights if move is None else move.weights
-    if move is None or newly_dead or not may_move(found.exit_status):
+    repeat = before.repeat if move is None or move.repeat is None else move.repeat
+    if move is None or move.repeat is not None or newly_dead or not may_move(found.exit_status):
         layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
     else:
         found = _for_move(move, found, before, partial(resume, before, live, history, checkpoint))
@@ -339,6 +344,8 @@ def decide(
         layout=layout,
         weights=weights,
         is_move=not newly_dead,
+        lookahead=before.lookahead,
+        repeat=repeat,
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,

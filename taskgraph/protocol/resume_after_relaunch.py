@@ -58,6 +58,7 @@ def first_decision_after_relaunch(
     *,
     had_begun: bool,
     checkpoint: Epoch | None = None,
+    lookahead: int = 0,
 ) -> Decision | StateLost | None:
     """Return the first decision of an attempt that follows others.
 
@@ -73,6 +74,8 @@ def first_decision_after_relaunch(
         Whether an earlier attempt may have committed an epoch.
     checkpoint
         The boundary of the newest complete checkpoint, or None.
+    lookahead
+        As in `Decision`.
 
     Returns
     -------
@@ -82,7 +85,7 @@ def first_decision_after_relaunch(
     if not inherited:
         return _without_memory(had_begun, checkpoint, "no host holds a snapshot of an earlier attempt")
     history = max(inherited.values(), key=lambda some: some.generation).history
-    before = _before(attempt, host_of, layout, history)
+    before = replace(_before(attempt, host_of, layout, history), lookahead=lookahead)
     inventories = {host: _inventory(host, inherited.get(host)) for host in before.ranks_of}
     found = resume(before, inventories, dict(history))
     if found.boundary is None:
@@ -93,6 +96,7 @@ def first_decision_after_relaunch(
         generation=first_generation(attempt),
         host_of=before.host_of,
         layout=layout,
+        lookahead=lookahead,
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,

@@ -20,7 +20,7 @@ REMEMBERED = SLOTS + 1
 """So many chosen boundaries can lie above the safe one: a rank that waits for a slot still contributes."""
 
 AHEAD = 2
-"""A vote at the end of an epoch is about the boundary with a number that is so much higher."""
+"""In lockstep, a vote at the end of an epoch is about the boundary with a number that is so much higher."""
 
 
 class Vote(IntEnum):
@@ -72,11 +72,11 @@ class SnapshotPlan(NamedTuple):
         """Return the plan of a generation that resumes at `boundary`."""
         return self if self.every else SnapshotPlan(None, first_chosen(safe, boundary), self.choices + 1)
 
-    def after(self, epoch: Epoch, vote: int) -> SnapshotPlan:
-        """Return the plan after the commit of an epoch, given the highest vote of all ranks."""
+    def after(self, boundary: Epoch, vote: int) -> SnapshotPlan:
+        """Return the plan after a commit, given the highest vote of all ranks on the boundary of the next commit."""
         if self.every or vote == Vote.LATER:
             return self
-        return SnapshotPlan(None, (*self.chosen, epoch + AHEAD)[-REMEMBERED:], self.choices + 1)
+        return SnapshotPlan(None, (*self.chosen, boundary)[-REMEMBERED:], self.choices + 1)
 
     def is_due(self, boundary: Epoch) -> bool:
         """Return True if a boundary has a snapshot."""

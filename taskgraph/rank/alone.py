@@ -46,7 +46,7 @@ class Alone(NoControl):
         self._begun: Epoch = -1
         self.rehearse: Callable[[Epoch], None] | None = None
 
-    def begins(self, epoch: Epoch) -> bool:
+    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """Report the progress. Return True: the epoch may begin."""
         self._begun = epoch
         self._observer.progress(epoch)

@@ -296,7 +296,7 @@ class BackgroundThreads:
             while not all(self._slots.find(task, boundary) for task in tasks) and time.monotonic() < deadline:
                 time.sleep(0.001)
             if self._is_root:  # it has not entered that epoch, which would show that the one before is committed
-                self._rank_status.enter(self._site.index, boundary)
+                self._rank_status.enter(self._site.index, boundary + self.decision.lookahead)
             if self._site.attempt is not None:
                 self._site.attempt.paused()
         leave(self._directory, self._site.index)

@@ -87,6 +87,9 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
 class BaseJob:
     """Options and a task builder, and the start in this process or as a rank. `taskgraph.Job` has the parameters."""
 
+    _runs_ahead = False
+    """Whether the option ``lookahead`` applies. The steps of a loop program meet in MPI calls anyway."""
+
     def __init__(
         self,
         name: str,
@@ -133,6 +136,8 @@ class BaseJob:
             etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
             **options,
         )
+        if not self._runs_ahead:
+            self.config = replace(self.config, lookahead=0)
         if checkpoint is None:
             self.config = with_place_of_command(self.config)
         if self.config.uses_steps:

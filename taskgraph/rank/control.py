@@ -180,19 +180,20 @@ class RankControl:
         elif not answer.done() or not won(answer):
             raise EpochAborted
 
-    def begins(self, epoch: Epoch) -> bool:
+    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """Return True if the epoch may begin.
 
         Raises EpochAborted if the job has ended or a new generation has begun.
         """
-        if self._gate.may_begin(epoch):
+        if self._gate.may_begin(epoch, committed):
             if self._timeline.is_behind:
                 self._timeline.epoch(epoch, time.time())
             return True
         assert self._decision is not None
         if self._listener.ending() is not None or self._listener.decision(self._decision.generation) is not None:
             raise EpochAborted
-        if self._gate.is_paused and not self._gate.is_shut and self._paused != self._decision.generation:
+        is_pause = self._gate.is_paused and not self._gate.is_shut and committed >= epoch
+        if is_pause and self._paused != self._decision.generation:
             generation = self._paused = self._decision.generation
             pause = Ending(status=1, message="paused", lost=True, is_asked_for=True, rank=self._rank, epoch=epoch)
             self._sidecar.ask_end(pause, etcd_keys.excluded_by_decision(generation))

@@ -35,6 +35,7 @@ from taskgraph.ids import Host
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
+from taskgraph.protocol.strides import stride_length
 from taskgraph.rank.account import open_ledger
 from taskgraph.rank.background import BackgroundThreads, Shared
 from taskgraph.rank.control import RankControl
@@ -246,7 +247,9 @@ def _run(
             observer.relaunched(site.attempt.number, decision)
         shared = Shared.open(directory)
         has_grid = heartbeat is not None and config.checkpoint_every != "auto"
-        gate = Gate(config.snapshot_grid, int(config.checkpoint_every) if has_grid else None)
+        gate = Gate(
+            config.snapshot_grid, int(config.checkpoint_every) if has_grid else None, stride_length(decision.lookahead)
+        )
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
         if checkpointing is not None and definition.hooks.with_checkpoints is not None:
             definition.hooks.with_checkpoints(checkpointing)

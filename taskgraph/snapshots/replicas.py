@@ -30,6 +30,7 @@ from taskgraph.snapshots.unprotected import Unprotected
 from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
+from taskgraph.tasks.in_flight import InFlight
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.own_context import AMBIGUOUS, set_context
@@ -139,6 +140,8 @@ class Replica:
         The context for composing epochs; None if this rank does not run the task.
     calls
         The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
+    in_flight
+        The values that it has put into channels with a delay, and that are not due yet. They share that part.
     since
         The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
     began
@@ -157,6 +160,7 @@ class Replica:
     overrides_committed: bool = field(init=False)
     context: Context | None = field(default=None)
     calls: CommitCalls = field(init=False)
+    in_flight: InFlight = field(init=False)
     since: Epoch = field(default=0)
     began: Mapping[str, int] = field(default_factory=dict)
 
@@ -176,7 +180,7 @@ class Replica:
         return self.saved[-1].objects if self.saved else None
 
     def __post_init__(self) -> None:
-        self.calls = CommitCalls(self.task)
+        self.calls, self.in_flight = CommitCalls(self.task), InFlight(self.task)
         self.arrays = [value for value in self.state.values() if isinstance(value, np.ndarray)]
         self.saved = [value for value in self.state.values() if isinstance(value, Saved)]
         self.overrides_committed = getattr(self.task.committed, "__func__", None) is not Task.committed
@@ -200,14 +204,14 @@ class Replica:
                 parts.append(data)
                 self.saved_bytes[name] = len(data)
         more = self.framework.parts
-        return [*parts, self.calls.save(), *([] if more is None else more.save())]
+        return [*parts, self.in_flight.save(self.calls.save()), *([] if more is None else more.save())]
 
     def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
         """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""
         for saved, data in zip(self.saved, strings, strict=False):
             saved.load(bytes(data))
         calls, *more = strings[len(self.saved) :]
-        self.calls.load(bytes(calls), calls_done)
+        self.calls.load(self.in_flight.load(bytes(calls)), calls_done)
         if self.framework.parts is not None:
             self.framework.parts.load(more, from_file)
 
@@ -248,6 +252,9 @@ class Audit(Protocol):
 
     def look(self, epoch: Epoch) -> Epoch:
         """Look at the tasks after an epoch. Return the epoch of the next look."""
+
+    def add_finding(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that the engine has found not to be protected."""
 
     def close(self) -> None:
         """Stop watching the tasks, until the next `begin`."""
@@ -300,6 +307,8 @@ class Replicas:
         True until the last epoch has ended: then `shutdown` is no longer allowed.
     has_calls
         True if an `on_commit` call waits for a commit.
+    has_delays
+        True if a task has used a channel with a delay, so that its snapshots may hold values in flight.
     call_bytes
         The size of all calls that have been registered.
     next_audit
@@ -318,7 +327,7 @@ class Replicas:
         self.bindings: list[Bindings | None] = []
         self.asked = NO_END
         self.may_ask = True
-        self.has_calls = False
+        self.has_calls = self.has_delays = False
         self.call_bytes = 0
         self._with_calls: set[CommitCalls] = set()
         self._audit = None if definition.audit is None else definition.audit(definition)
@@ -522,6 +531,11 @@ class Replicas:
         """What the audit has found."""
         return () if self._audit is None else self._audit.reasons
 
+    def note_unprotected(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that is not protected, like the audit. Raises UsageError if the job is strict."""
+        assert self._audit is not None
+        self._audit.add_finding(subject, why, remedy)
+
     def stop_audit(self) -> None:
         """Stop watching the tasks, since no further epoch follows in this generation."""
         if self._audit is not None:
@@ -542,7 +556,7 @@ class Replicas:
         """Return the state of a task as the parts of a snapshot (`Replica.parts`)."""
         replica = self._all[task]
         if replica.has_only_arrays:
-            return [*replica.arrays, replica.calls.save()]
+            return [*replica.arrays, replica.in_flight.save(replica.calls.save())]
         self._runner.caller = task
         parts = replica.parts()
         self._runner.caller = None

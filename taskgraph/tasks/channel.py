@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Protocol
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import ChannelId, Tag, TaskId
+from taskgraph.ids import ChannelId, DelayedTag, Tag, TaskId
+
+LONGEST_DELAY = 4096
 
 
 class InboundChannel(Protocol):
@@ -38,7 +41,8 @@ class InboundChannel(Protocol):
         object
             The value that the other task put, with the same type; an array with the same dtype, shape and bytes. The
             caller owns an array: it is writable, shares no memory with another one, and may be kept after the epoch.
-            A second call in the same epoch returns the same object.
+            A second call in the same epoch returns the same object. With ``delay=d`` it is the value that was put `d`
+            epochs earlier, and None in the first `d` epochs of the job.
 
         Raises
         ------
@@ -91,6 +95,16 @@ def channel_key(channel: ChannelId) -> int:
     return (
         int.from_bytes(blake2b(text, digest_size=8).digest(), "little") >> 1
     )  # the highest bit is `tasks.task_messenger`'s
+
+
+def delayed_tag(tag: Any, delay: Any) -> Any:
+    """Return what names a channel with a tag and a delay. Raise UsageError if either is not valid."""
+    if isinstance(delay, bool) or not hasattr(delay, "__index__") or not 0 <= delay <= LONGEST_DELAY:
+        raise UsageError(f"delay={delay!r} is not a number of epochs: give an integer from 0 to {LONGEST_DELAY}")
+    return _delayed_tag(checked_tag(tag), delay.__index__()) if delay else tag
+
+
+_delayed_tag = lru_cache(1024)(DelayedTag)  # a context finds the same object faster than an equal one
 
 
 def checked_tag(tag: object) -> Tag:

@@ -8,9 +8,9 @@ from typing import Any, Protocol, overload
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group, Tag, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, DelayedTag, Epoch, Group, Tag, TaskId
 from taskgraph.protocol.graph import Ends, TaskGraph
-from taskgraph.tasks.channel import InboundChannel, OutboundChannel, checked_tag
+from taskgraph.tasks.channel import InboundChannel, OutboundChannel, checked_tag, delayed_tag
 from taskgraph.tasks.collective import (
     CollectiveChannel,
     Operation,
@@ -109,18 +109,24 @@ class Context:
         return known if known is not None else self._ask(linkage)
 
     @overload
-    def inbound(self, task: TaskId, tag: Tag) -> InboundChannel: ...
+    def inbound(self, task: TaskId, tag: Tag, *, delay: int = 0) -> InboundChannel: ...
     @overload
-    def inbound(self, task: Iterable[TaskId], tag: Tag) -> list[InboundChannel]: ...
+    def inbound(self, task: Iterable[TaskId], tag: Tag, *, delay: int = 0) -> list[InboundChannel]: ...
 
-    def inbound(self, task: TaskId | Iterable[TaskId], tag: Tag) -> InboundChannel | list[InboundChannel]:
+    def inbound(
+        self, task: TaskId | Iterable[TaskId], tag: Tag, *, delay: int = 0
+    ) -> InboundChannel | list[InboundChannel]:
         """Return the channel from a task, or a list with the channels from several tasks, in the order given.
+
+        With ``delay=d`` it delivers the value that the other task has put `d` epochs earlier, into an out channel with
+        the same delay. In the first `d` epochs of the job it delivers None.
 
         Raises
         ------
         UsageError
             A task id is out of range, or the tag is no str, int or tuple of these.
         """
+        tag = delayed_tag(tag, delay)
         try:
             known = self._inbound.get((task, tag))
         except TypeError:  # a list of tasks
@@ -130,18 +136,23 @@ class Context:
         return list(known) if type(known) is tuple else known
 
     @overload
-    def outbound(self, task: TaskId, tag: Tag) -> OutboundChannel: ...
+    def outbound(self, task: TaskId, tag: Tag, *, delay: int = 0) -> OutboundChannel: ...
     @overload
-    def outbound(self, task: Iterable[TaskId], tag: Tag) -> list[OutboundChannel]: ...
+    def outbound(self, task: Iterable[TaskId], tag: Tag, *, delay: int = 0) -> list[OutboundChannel]: ...
 
-    def outbound(self, task: TaskId | Iterable[TaskId], tag: Tag) -> OutboundChannel | list[OutboundChannel]:
+    def outbound(
+        self, task: TaskId | Iterable[TaskId], tag: Tag, *, delay: int = 0
+    ) -> OutboundChannel | list[OutboundChannel]:
         """Return the channel to a task, or a list with the channels to several tasks, in the order given.
+
+        With ``delay=d`` its value is received `d` epochs later, and travels meanwhile. It is always copied.
 
         Raises
         ------
         UsageError
             A task id is out of range, or the tag is no str, int or tuple of these.
         """
+        tag = delayed_tag(tag, delay)
         try:
             known = self._outbound.get((task, tag))
         except TypeError:  # a list of tasks
@@ -150,7 +161,9 @@ class Context:
             known = self._make(self._outbound, "outbound", task, tag)
         return list(known) if type(known) is tuple else known
 
-    def allreduce(self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def allreduce(
+        self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None, delay: int = 0
+    ) -> CollectiveChannel:
         """Return a collective that combines a value of each task, and gives the result to each.
 
         Each task composes it among the `outs` of one processor, and among the `ins` of a later one. The values are
@@ -167,59 +180,74 @@ class Context:
             may change and return `a`. Any process may call it, so it must read no state.
         among
             The ids of the tasks that take part; None: all. Each of them gives the same group.
+        delay
+            The result is that of the values which were put so many epochs earlier, and is computed meanwhile. In the
+            first `delay` epochs of the job it is None. Every kind of collective takes this.
 
         Raises
         ------
         UsageError
             The tag, the operation or a task id is not valid.
         """
-        return self._collective("allreduce", tag, among, None, op)
+        return self._collective("allreduce", tag, among, None, op, delay)
 
     def reduce(
-        self, tag: Tag, op: Operation = "sum", *, root: TaskId = 0, among: Iterable[TaskId] | None = None
+        self,
+        tag: Tag,
+        op: Operation = "sum",
+        *,
+        root: TaskId = 0,
+        among: Iterable[TaskId] | None = None,
+        delay: int = 0,
     ) -> CollectiveChannel:
         """Return a collective like `allreduce`, whose result only `root` gets. That need not be `among` the others."""
-        return self._collective("reduce", tag, among, root, op)
+        return self._collective("reduce", tag, among, root, op, delay)
 
-    def broadcast(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def broadcast(
+        self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
+    ) -> CollectiveChannel:
         """Return a collective into which `root` puts a value, and from which all tasks `among` get it.
 
         The value travels to each process once. The root gets it too, unless `among` leaves it out.
         """
-        return self._collective("broadcast", tag, among, root, None)
+        return self._collective("broadcast", tag, among, root, None, delay)
 
-    def allgather(self, tag: Tag, *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def allgather(self, tag: Tag, *, among: Iterable[TaskId] | None = None, delay: int = 0) -> CollectiveChannel:
         """Return a collective into which each task puts a value, and from which each gets the list of all, by id."""
-        return self._collective("allgather", tag, among, None, None)
+        return self._collective("allgather", tag, among, None, None, delay)
 
-    def gather(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def gather(
+        self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
+    ) -> CollectiveChannel:
         """Return a collective like `allgather`, whose list only `root` gets. That need not be `among` the others."""
-        return self._collective("gather", tag, among, root, None)
+        return self._collective("gather", tag, among, root, None, delay)
 
-    def scatter(self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def scatter(
+        self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
+    ) -> CollectiveChannel:
         """Return a collective into which `root` puts an item for each task `among`, and from which each gets its own.
 
         The root puts a list with the items in the order of the task ids, or an array with a row for each task.
         """
-        return self._collective("scatter", tag, among, root, None)
+        return self._collective("scatter", tag, among, root, None, delay)
 
     def reduce_scatter(
-        self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None
+        self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
         """Return a collective into which each task puts an item for each, and gets the combination of those for it.
 
         Each task puts a list or an array, as the root of a `scatter` does. The items are combined as in `allreduce`,
         with the same bits. A function in `op` gets two items.
         """
-        return self._collective("reduce_scatter", tag, among, None, op)
+        return self._collective("reduce_scatter", tag, among, None, op, delay)
 
-    def exchange(self, tag: Tag, *, among: Iterable[TaskId] | None = None) -> CollectiveChannel:
+    def exchange(self, tag: Tag, *, among: Iterable[TaskId] | None = None, delay: int = 0) -> CollectiveChannel:
         """Return a collective into which each task puts ``{receiver: value}``, and gets ``{sender: value}``.
 
         A receiver need not know its senders, which may differ in each epoch. The dict that it gets is sorted by sender.
         A task with nothing to send puts an empty dict. The cost follows the values, and not the pairs of tasks.
         """
-        return self._collective("exchange", tag, among, None, None)
+        return self._collective("exchange", tag, among, None, None, delay)
 
     def compose(
         self,
@@ -365,7 +393,7 @@ class Context:
 
     def _make(self, known: dict[Any, Any], call: str, task: Any, tag: Tag) -> Any:
         """Return the channel end for a task, or a tuple of ends for several tasks. Each is created only once."""
-        tag = checked_tag(tag)
+        tag = _checked(tag)
         if isinstance(task, Iterable) and not isinstance(task, str) and getattr(task, "ndim", True):
             tasks = tuple(self._task_id(one, call) for one in task)
             ends = tuple(known.get((one, tag)) or self._make(known, call, one, tag) for one in tasks)
@@ -377,8 +405,11 @@ class Context:
             known[other, tag] = getattr(self._maker, call)(channel)
         return known[other, tag]
 
-    def _collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
+    def _collective(
+        self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any, delay: int
+    ) -> CollectiveChannel:
         """Return the ends of a collective. Each is created only once."""
+        tag = delayed_tag(tag, delay)
         name, function = (op, None) if type(op) is str or "reduce" not in kind else checked_operation(kind, op)
         if among is not None and type(among) not in (range, Group):
             among = checked_group(kind, among, self._num_tasks)
@@ -399,7 +430,7 @@ class Context:
             group = checked_group(kind, among, self._num_tasks)
         root = self._task_id(root, f"{kind}: root=") if kind in _WITH_ROOT else None
         name = checked_operation(kind, op)[0] if "reduce" in kind else ""
-        collective = CollectiveId(kind, checked_tag(tag), group, root, name)
+        collective = CollectiveId(kind, _checked(tag), group, root, name)
         key = collective, op is max or op is min, None
         if key not in self._outbound:  # other arguments may have named it
             self._outbound[key] = self._maker.collective(collective, self._task)
@@ -427,6 +458,10 @@ class Context:
                 if (channel.task if is_collective else getattr(channel.id, wanted)) != self._task:
                     raise UsageError(f"compose was given {channel!r}, a channel of another task")
         return self._maker.processor(self._task, index, compute, ins, outs)
+
+
+def _checked(tag: Any) -> Any:
+    return tag if isinstance(tag, DelayedTag) else checked_tag(tag)
 
 
 def _several(channels: Any) -> tuple[Any, ...]:

@@ -113,15 +113,13 @@ class CommitCalls:
     def _pickled(self, function: Callable[..., object], value: object) -> bytes:
         if type(function) is MethodType and function.__self__ is self._task:
             self.methods.add(function.__name__)
-        stream = io.BytesIO()
         try:
-            _Pickler(stream, self._task).dump(value)
+            return pickled_for(self._task, value)
         except Exception as error:
             raise UsageError(
                 f"on_commit({describe(function)}) cannot be kept until the commit: "
                 f"{type(error).__name__}: {error}; {_INSTEAD}"
             ) from error
-        return stream.getvalue()
 
     def _check(self, function: Callable[..., object]) -> None:
         if not self.is_open:
@@ -177,7 +175,7 @@ class CommitCalls:
         return number + 1
 
     def _unpickled(self, data: bytes) -> Any:
-        return _Unpickler(io.BytesIO(data), self._task).load()
+        return unpickled_for(self._task, data)
 
     def save(self) -> bytes:
         """Return the pending calls as bytes for a snapshot. Without pending calls the result is empty."""
@@ -193,6 +191,18 @@ class CommitCalls:
         """Remove the calls with a number below `calls_done`, which have been made."""
         while self._waiting and self._waiting[0][0] < calls_done:
             self._waiting.popleft()
+
+
+def pickled_for(task: object, value: object) -> bytes:
+    """Pickle a value for the snapshot of a task. It may refer to the task, and hold lambdas and nested functions."""
+    stream = io.BytesIO()
+    _Pickler(stream, task).dump(value)
+    return stream.getvalue()
+
+
+def unpickled_for(task: object, data: bytes) -> Any:
+    """Return the value that `pickled_for` was given, for the task that has taken its place."""
+    return _Unpickler(io.BytesIO(data), task).load()
 
 
 def make_saved_calls(saved: bytes, calls_done: int) -> None:

@@ -16,7 +16,7 @@ LARGE = SMALL_BYTES + 1
 
 
 class Replicas(list):
-    call_bytes = 0
+    call_bytes, has_delays = 0, False
 
     @property
     def primaries(self):
@@ -57,7 +57,7 @@ def run(monkeypatch):
             now += epoch_s
             replicas.call_bytes += calls(epoch)
             member.saves_next = plan.is_due(epoch + 1)
-            plan = plan.after(epoch, voter.vote(epoch))
+            plan = plan.after(epoch + 2, voter.vote(epoch + 2))
             if member.saves_next:
                 now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
         return snapshots

@@ -60,6 +60,11 @@ class Twins:
             assert known(self.member) == known(self._other)
         return other
 
+    @property
+    def may_finish(self):
+        assert self.member.may_finish == self._other.may_finish
+        return self.member.may_finish
+
     def ask_for_copies(self, whether):
         """Ask the member, on the fast path, for the actions that copy the next snapshot, or have others copy it."""
         if self.member.fast_commit is not None and self._others_copy:
@@ -80,17 +85,17 @@ def known(member):
 class Story:
     """Ranks that run epochs, in an order drawn from a seed."""
 
-    def __init__(self, rng, ranks, tasks, *, per_host, backups, epochs, every, others_copy=False):
+    def __init__(self, rng, ranks, tasks, *, per_host, backups, epochs, every, others_copy=False, lookahead=0):
         self._rng = rng
         host_of = {rank: f"h{rank // per_host}" for rank in range(ranks)}
-        decision = initial_decision(host_of, assign(tasks, host_of, backups, "buddy"))
+        decision = initial_decision(host_of, assign(tasks, host_of, backups, "buddy"), lookahead=lookahead)
         self.twins = [Twins(rank, host, epochs, every, others_copy) for rank, host in host_of.items()]
         self._orders = [deque(one.tell("adopt", decision, {0: 0}, [])) for one in self.twins]
         self._inbox = [{} for _ in self.twins]
         self._idle_in = self._ends_at = -1
         self.on_fast_path = 0
 
-    def run(self, *, ends_at=-1, idle_in=-1, mismatch_in=-1, odd=0.0):
+    def run(self, *, ends_at=-1, idle_in=-1, mismatch_in=-1, odd=0.0, unprotected_in=10**6):
         """Run until every rank has left; return how many epochs the first one has run.
 
         Parameters
@@ -101,10 +106,12 @@ class Story:
             In this nobody composes anything.
         mismatch_in
             In this a channel has only one end.
+        unprotected_in
+            From this one on, a rank asks for lockstep.
         odd
             How often a message comes that nobody has to send.
         """
-        self._mismatch_in = mismatch_in
+        self._mismatch_in, self._unprotected_in = mismatch_in, unprotected_in
         self._ends_at, self._idle_in = ends_at, idle_in
         left, epochs = set(), 0
         for _ in range(100_000):
@@ -120,13 +127,14 @@ class Story:
                     left.add(rank)
                 if isinstance(action, do.ExplainMismatch):
                     return epochs
-                epochs += rank == 0 and isinstance(action, do.RunEpoch)
+                if rank == 0 and isinstance(action, do.RunEpoch):
+                    epochs = self.twins[0].member.strides.after(action.epoch)
                 self._do(rank, action)
             elif self._rng.random() < odd:
                 self._say_something_odd(rank)
             elif self._inbox[rank] and self._rng.random() < 0.7:
                 self._receive(rank)
-            elif self.twins[rank].member.phase is RankPhase.RUNNING:
+            elif self.twins[rank].member.phase is RankPhase.RUNNING and self.twins[rank].may_finish:
                 self._finish(rank)
         raise AssertionError(f"after {epochs} epochs only {left} have left")
 
@@ -140,7 +148,8 @@ class Story:
         asked = 3 if epoch == self._ends_at and rank == len(self.twins) // 2 else NO_END
         idle = epoch == self._idle_in or (rank > 0 and self._rng.random() < 0.2)
         self.twins[rank].ask_for_copies(self._rng.random() < 0.5)
-        self._tell(rank, "finished", idle, asked, self._balance(rank, epoch), self._vote())
+        needs_lockstep = rank == len(self.twins) // 2 and epoch >= self._unprotected_in
+        self._tell(rank, "finished", idle, asked, self._balance(rank, epoch), self._vote(), None, needs_lockstep)
 
     def _vote(self):
         return self._rng.choices(list(Vote), [3 * len(self.twins), 1, 0.2])[0]
@@ -209,6 +218,28 @@ def test_the_orders_are_those_of_a_member_that_is_asked_for_every_one(seed, size
             others_copy=data.draw(st.booleans()),
         )
         assert story.run(ends_at=epochs - 1 if by_request else -1, odd=odd) == epochs
+
+
+@given(
+    st.integers(0, 2**32),
+    sizes,
+    st.sampled_from([1, 3, 8, None, None]),
+    st.integers(1, 40),
+    st.sampled_from([1, 2, 4, 8]),
+    st.data(),
+)
+def test_they_are_also_the_same_with_a_lookahead(seed, size, every, epochs, lookahead, data):
+    (ranks, tasks), rng = size, random.Random(seed)
+    options = {"backups": data.draw(st.integers(0, min(ranks, 2) - 1)), "others_copy": data.draw(st.booleans())}
+    with patch.object(tree, "FANOUT", 2):
+        story = Story(rng, ranks, tasks, per_host=1, epochs=epochs, every=every, lookahead=lookahead, **options)
+        assert story.run(odd=rng.choice([0.0, 0.02, 0.2]), unprotected_in=rng.randrange(80)) == epochs
+
+
+def test_the_fast_path_is_used_for_most_strides():
+    story = Story(random.Random(5), 4, 4, per_host=4, backups=0, epochs=400, every=None, lookahead=8)
+    assert story.run() == 400
+    assert story.on_fast_path > 4 * 100 // 2
 
 
 def test_an_epoch_in_which_nobody_composes_anything_is_an_error_there_too():

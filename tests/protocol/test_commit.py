@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from taskgraph.errors import GraphError
 from taskgraph.protocol.commit import (
-    UNBOUNDED,
     Commit,
     Contribution,
     Reduction,
@@ -19,14 +18,16 @@ from taskgraph.protocol.commit import (
     commit_of,
 )
 from taskgraph.protocol.snapshot_plan import Vote
+from taskgraph.protocol.strides import UNBOUNDED
 from taskgraph.protocol.tree import FANOUT, tree_place
 
 epochs = st.integers(0, 2**62)
 levels = st.integers(-1, 2**62)
 votes = st.sampled_from(Vote)
 balances = st.integers(0, 2**64 - 1)
+statuses, flags = st.integers(0, 255), st.booleans()
 contributions = st.builds(
-    Contribution, epochs, st.booleans(), st.booleans(), st.integers(0, 255), balances, levels, levels, votes
+    Contribution, epochs, flags, flags, statuses, balances, levels, levels, votes, st.just(1), flags
 )
 live_ranks = st.sets(st.integers(0, 500), min_size=1, max_size=100).map(sorted)
 
@@ -36,7 +37,7 @@ def test_a_contribution_travels_as_it_is(contribution):
     assert Contribution.decode(contribution.encode()) == contribution
 
 
-@given(st.builds(Commit, epochs, st.booleans(), st.integers(0, 255), levels, levels, votes))
+@given(st.builds(Commit, epochs, flags, statuses, levels, levels, votes, st.integers(1, 64), flags))
 def test_a_commit_travels_as_it_is(said):
     assert Commit.decode(said.encode()) == said
 
@@ -143,6 +144,14 @@ def test_an_epoch_in_which_nobody_composed_anything_is_an_error_unless_it_is_the
     assert commit_of(idle._replace(last=True), None).last
     with pytest.raises(GraphError, match=f"no task composed anything in epoch {whole.epoch}"):
         commit_of(idle._replace(last=False), None)
+
+
+def test_each_epoch_of_a_stride_needs_a_task_that_composes_something_except_the_last_of_the_job():
+    stride = Contribution(8, 0b1000, False, 0, length=4)
+    assert commit_of(stride, 12).last
+    with pytest.raises(GraphError, match="no task composed anything in epoch 11"):
+        commit_of(stride, 13)
+    assert commit_of(stride.merged([stride._replace(idle=0b0111)]), 13).length == 4
 
 
 @given(busy)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskgraph.protocol.graph_check import GRAPHS, Activity, Answers, Finding, Question, finding
+from taskgraph.protocol.graph_check import GRAPHS, Activity, Answers, Question, is_stuck
 
 
 def test_a_rank_answers_for_its_subtree_once_all_have_answered_the_newest_question():
@@ -35,12 +35,12 @@ def test_a_question_is_asked_once_and_no_probe_follows_the_graphs_of_its_epoch()
 @pytest.mark.parametrize(
     ("before", "now", "right"),
     [
-        (None, Activity(7, False), Finding.MOVING),
-        (Activity(6, False), Activity(7, False), Finding.MOVING),
-        (Activity(7, False, True), Activity(7, False, True), Finding.MOVING),
-        (Activity(7, False), Activity(7, False), Finding.STUCK),
-        (Activity(7, True), Activity(7, True), Finding.FINISHED),
+        (None, Activity(7, False), False),
+        (Activity(6, False), Activity(7, False), False),
+        (Activity(7, False, True), Activity(7, False, True), False),
+        (Activity(7, False), Activity(7, False), True),
+        (Activity(7, True), Activity(7, True), False),
     ],
 )
 def test_an_epoch_is_stuck_if_it_is_unfinished_and_nothing_has_moved(before, now, right):
-    assert finding(before, now) is right
+    assert is_stuck(before, now) is right

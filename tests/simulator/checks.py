@@ -7,6 +7,7 @@
 4. ``committed`` is called for every epoch, in order.
 5. A job makes progress, or ends with a valid reason.
 6. A move undoes no committed epoch, and without a death it repeats no call of ``exit``.
+   No rank runs further ahead than the lookahead, and nothing beyond the earliest ``shutdown`` counts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import Write
 from taskgraph.protocol.inventory import CommitPoint
+from taskgraph.protocol.strides import AUDITED_EPOCHS
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 from tests.simulator.parts import Host, Rank, Slot
 from tests.simulator.schedules import SUSPENSIONS, Moment
@@ -181,7 +183,11 @@ class Checks:
 
     def _knows_commit(self, live: set[str]) -> bool:
         """Return True if a live host knows that the last epoch before the safe boundary is committed."""
-        known = [max(host.entered, host.commit_point.safe) for host in self._world.hosts if host.name in live]
+        known = [
+            max(host.entered - self._plan.lookahead, host.commit_point.safe)
+            for host in self._world.hosts
+            if host.name in live
+        ]
         return max(known) >= self._safe
 
     def _all_were_held(self, live: set[str]) -> bool:
@@ -213,7 +219,9 @@ class Checks:
         if not ending.message and max(self.decisions) not in self._over_in:
             self.bad("the job ends before its newest generation is over", str(max(self.decisions)))
         if ending.message == "false":
-            self.bad("an error caused by garbage ends the job")
+            self.bad("an error caused by garbage, or beyond the last epoch, ends the job")
+        if ending.message.startswith("mismatch") and self._plan.mismatch_at < 0:
+            self.bad("a valid graph is called wrong", ending.message)
         if ending.message.startswith("all copies"):
             self._check_loss()
 
@@ -279,6 +287,16 @@ class Checks:
             values, boundary = before, boundary - 1
 
     # ---- snapshots and commits ----
+
+    def entered(self, rank: Rank, epoch: int) -> None:
+        """Check how far a rank runs ahead."""
+        member = rank.member
+        assert member.decision is not None
+        ahead = epoch - member.committed
+        if ahead > self._plan.lookahead or (ahead > 0 and epoch < member.decision.boundary + AUDITED_EPOCHS):
+            self.bad("a rank runs too far ahead", f"rank {rank.number} is in epoch {epoch}, {ahead} ahead")
+        if epoch >= self._plan.epochs and not self._plan.by_shutdown:
+            self.bad("a rank runs past the epochs of the job", str(epoch))
 
     def begun(self, host: Host, slot: Slot) -> None:
         """Check a slot that is about to be written."""
@@ -357,6 +375,9 @@ class Checks:
     def over(self, rank: Rank) -> None:
         """Check a rank that knows that the job is over."""
         self._over_in.add(rank.member.generation)
+        assert rank.host.over is not None
+        if rank.host.over.status != (3 if self._plan.by_shutdown else 0):
+            self.bad("a job ends with a wrong status", str(rank.host.over.status))
         if self._safe < self._plan.epochs:
             self.bad("a job is over before it is safe", str(self._safe))
 
@@ -388,7 +409,7 @@ class Checks:
         self._check_status()
         if self._plan.placement == "steps" and max(self.decisions) > 0:
             self.bad("a job with tg.steps goes on without one of its ranks")
-        if {fault.kind for fault in self._plan.faults} <= set(SUSPENSIONS) and max(self.decisions) > 0:
+        if {fault.kind for fault in self._plan.faults} <= set(SUSPENSIONS) and self._world.newest().gone:
             self.bad("a job that was only suspended has lost ranks")
         if world.stats["WIPE"] or (self._ending is not None and self._ending.message):
             return

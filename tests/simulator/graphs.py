@@ -36,7 +36,8 @@ class Graphs:
         self._rank = rank
         self._before: dict[int, TaskGraph] = {}
         self._wake: Any = None
-        self._composing = Composing(rank.number, _Replicas(world, rank, self._before), self, self)  # type: ignore[arg-type]
+        replicas, repeat = _Replicas(world, rank, self._before), rank.stride.lookahead.repeat
+        self._composing = Composing(rank.number, rank.member, replicas, self, self, self, repeat)  # type: ignore[arg-type]
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation."""
@@ -68,7 +69,21 @@ class Graphs:
             )
             self._world.sidecars.transact(self._rank.sidecar, write)
 
-    # ---- the epoch and the transport, as the composing code sees them ----
+    # ---- the epoch, the transport and the delays, as the composing code sees them ----
+
+    is_receiving = False
+    longest = 0
+
+    def as_checked(self, graphs: dict[int, TaskGraph], epoch: int) -> dict[int, TaskGraph]:
+        return graphs
+
+    @property
+    def activity(self) -> int:
+        return self._rank.activity
+
+    @property
+    def is_finished(self) -> bool:
+        return not self._rank.sent
 
     @property
     def balance(self) -> int:
@@ -103,6 +118,7 @@ class Graphs:
             if self._rank.busy:
                 self._world.after(IDLE, self._idle, wake, run)
             else:
+                self._wake = None
                 self._check(wake)
 
 

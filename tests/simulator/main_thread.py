@@ -20,10 +20,11 @@ from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, Topic, fate
-from taskgraph.protocol.snapshot_plan import AHEAD, Vote
+from taskgraph.protocol.snapshot_plan import Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
 from tests.simulator.schedules import Moment
+from tests.simulator.strides import Stride, TaskError
 
 if TYPE_CHECKING:
     from tests.simulator.world import World
@@ -103,6 +104,8 @@ class MainThreads:
         rank.sent = False
         rank.run += 1
         world.checks.adopted(rank, decision)
+        rank.stride = rank.stride or Stride(world, rank)
+        rank.stride.adopt(decision)
         held = [slot.id for slot in rank.host.whole()]
         rank.actions.extend(rank.member.adopt(decision, history, held))
         if self._world.schedule.mismatch_at >= 0:
@@ -234,7 +237,7 @@ class MainThreads:
 
     def _run_epoch(self, rank: Rank, action: messages.RunEpoch) -> None:
         rank.epoch, rank.sent = action.epoch, False
-        rank.host.entered = max(rank.host.entered, action.epoch)
+        rank.stride.begin(action.epoch)
 
     def _explain_mismatch(self, rank: Rank, action: messages.ExplainMismatch) -> None:
         assert rank.graphs is not None
@@ -336,6 +339,9 @@ class MainThreads:
             if value is None:
                 return
             rank.values[value.epoch, value.task, value.source] = value
+            rank.activity += 1
+        elif message.kind == "halt":
+            rank.stride.lookahead.receive(message.source, *message.body)
         elif message.kind == "compose":
             assert rank.graphs is not None
             rank.graphs.receive(message.source, message.body)
@@ -400,8 +406,18 @@ class MainThreads:
         assert member.decision is not None
         layout, epoch = member.decision.layout, rank.epoch
         mine = layout.primaries_of(rank.number)
+        if rank.stride.is_over:
+            return rank.stride.report()
         if not rank.sent:
+            try:
+                if not rank.stride.enters(epoch):
+                    return True
+            except TaskError as error:
+                self._fail(rank, error)
+                return True
             rank.sent = True
+            rank.activity += 1
+            self._world.checks.entered(rank, epoch)
             if rank.graphs is not None:
                 rank.graphs.compose(epoch)
             for task in () if self._world.schedule.by_collective else mine:
@@ -448,6 +464,8 @@ class MainThreads:
         duration = world.delay(0.5) if mine else 0.0
         if mine and world.schedule.slow and world.rng.random() < 0.06:
             duration = world.rng.choice([15.0, 60.0])
+        if world.schedule.lookahead and 0 in mine and epoch + 1 == world.schedule.epochs:
+            duration *= 20  # others get beyond the epoch in which this task ends the job
         if world.schedule.holds_gil:
             rank.gil_until = world.now + duration
             assert rank.sidecar is not None
@@ -461,33 +479,48 @@ class MainThreads:
         if (garbage and world.rng.random() < 0.5) or (rank.failing and mine):
             self._raise(rank, real=rank.failing and not garbage)
             return
+        beyond = epoch + 1 - world.schedule.epochs
+        if beyond > 0 and mine and world.rng.random() < 0.2:
+            self._raise(rank, real=False)
+            return
         world.stats["garbage computed"] += garbage
         for task in mine:
             values = [(other, used[task, other].value) for other in self.neighbors(task)]
             rank.state[task] = world.checks.step(task, epoch, rank.state[task], values)
         asked = NO_END
-        if world.schedule.by_shutdown and epoch + 1 == world.schedule.epochs and 0 in mine:
+        if world.schedule.by_shutdown and beyond == 0 and 0 in mine:
             asked = 3
-        balance = 0 if rank.graphs is None else rank.graphs.balance
-        rank.actions.extend(rank.member.finished(False, asked, balance, self._vote(epoch)))
+        elif beyond > 0 and mine and world.rng.random() < 0.5:
+            asked = 9
+        rank.epoch, rank.sent = epoch + 1, False
+        rank.stride.computed(epoch, asked, 0 if rank.graphs is None else rank.graphs.balance)
+        if rank.stride.is_over:
+            rank.stride.report()
 
-    def _vote(self, epoch: int) -> Vote:
-        """Return what a rank thinks of the next snapshot. Each has its own clock, so the ranks disagree."""
+    def vote(self, boundary: int) -> Vote:
+        """Return what a rank thinks of a snapshot at a boundary. Each has its own clock, so the ranks disagree."""
         schedule = self._world.schedule
         if schedule.every is not None:
             return Vote.LATER
-        if schedule.checkpoint_every and (epoch + AHEAD) % schedule.checkpoint_every == 0:
+        if schedule.checkpoint_every and boundary % schedule.checkpoint_every == 0:
             return Vote.NEEDED
         return self._world.rng.choices(list(Vote), [6, 1 + schedule.seed % 3, 0.3])[0]
 
     def _raise(self, rank: Rank, *, real: bool) -> None:
-        """Raise an exception in user code. The sidecar reports it, and etcd refuses the report if it does not count."""
+        """Raise an exception in user code. One that is not real comes from garbage, or from beyond the end."""
+        error = TaskError("real" if real else "false")
+        self._world.log("user code on rank %d raises a %s error", rank.number, error)
+        if rank.stride.lookahead.puts_off(error, None):
+            self._interrupt(rank)
+        else:
+            self._fail(rank, error)
+
+    def _fail(self, rank: Rank, error: TaskError) -> None:
+        """Let the sidecar report an error. etcd refuses the report if its generation is over."""
         world = self._world
         assert rank.sidecar is not None
-        world.log("user code on rank %d raises%s", rank.number, "" if real else " because of garbage")
-        message = "real" if real else "false"
         absent = etcd_keys.must_be_current(rank.number, rank.member.generation)
-        write = etcd_keys.end_job(Ending(status=1, message=message), absent)
+        write = etcd_keys.end_job(Ending(status=1, message=str(error)), absent)
         world.sidecars.transact(rank.sidecar, write)
         self._interrupt(rank)
 

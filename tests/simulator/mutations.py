@@ -16,6 +16,7 @@ from taskgraph.protocol import (
     ending,
     etcd_keys,
     failover,
+    halting,
     history,
     member,
     messages,
@@ -25,6 +26,7 @@ from taskgraph.protocol import (
     replication,
     resume,
     snapshot_plan,
+    strides,
 )
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Fate
@@ -181,6 +183,28 @@ MUTATIONS = {
     "oldest_for_move": Mutation(
         "a move goes back at most to the safe boundary", {moves.oldest_for_move: lambda safe, resumed: 0}, 244
     ),
+    "may_finish": Mutation(
+        "a stride is reported only when the one before is committed",
+        {strides.may_finish: lambda start, committed: True},
+        12,
+    ),
+    "known_committed": Mutation(
+        "an epoch that a rank has entered proves only the commits a lookahead earlier",
+        {strides.known_committed: lambda entered, lookahead: entered},
+        905,
+    ),
+    "error_counts": Mutation(
+        "an error counts only when all earlier epochs are committed",
+        {strides.error_counts: lambda epoch, committed: True},
+        224,
+    ),
+    "lockstep_until": Mutation("epochs are repeated in lockstep", {strides.lockstep_until: lambda repeat: 0}, 158),
+    "has_reached": Mutation(
+        "a rank agrees to an end only when it has reached it", {halting.has_reached: lambda end, progress: True}, 19469
+    ),
+    "has_overrun": Mutation(
+        "the job goes back if a rank has run past its end", {halting.has_overrun: lambda end, progress: False}, 6
+    ),
     "may_move": Mutation("nothing moves where the job ends", {moves.may_move: lambda exit_status: True}, 164),
 }
 
@@ -191,7 +215,8 @@ def applied(mutation: Mutation) -> Iterator[None]:
     places = [
         (module, name, value)
         for module_name, module in list(sys.modules.items())
-        if module_name.startswith(("taskgraph.protocol", "tests.simulator")) and module_name != __name__
+        if module_name.startswith(("taskgraph.protocol", "taskgraph.engine.worker", "tests.simulator"))
+        and module_name != __name__
         for name, value in list(vars(module).items())
         if callable(value) and value in mutation.instead
     ]

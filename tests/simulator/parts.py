@@ -72,6 +72,8 @@ class Rank:
     sidecar: Sidecar | None = None
     failing: bool = False
     graphs: Any = None
+    stride: Any = None
+    activity: int = 0
     unusable: SnapshotId | None = None
 
     @property

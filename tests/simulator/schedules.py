@@ -103,6 +103,9 @@ class Schedule:
     checkpoint_every: int = 0
     deciders: int = DECIDERS
     by_collective: bool = False
+    lookahead: int = 0
+    unprotected_at: int = -1
+    """From this boundary on, rank 1 asks for lockstep."""
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -125,6 +128,8 @@ class Schedule:
             f"{f', a mismatched graph from epoch {self.mismatch_at}' if self.mismatch_at >= 0 else ''}"
             f"{', which blocks no task' if self.mismatch_is_quiet else ''}"
             f"{', values travel by an allgather' if self.by_collective else ''}"
+            f"{f', lookahead={self.lookahead}' if self.lookahead else ''}"
+            f"{f', not protected from {self.unprotected_at}' if self.unprotected_at >= 0 else ''}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -137,16 +142,34 @@ _PACED = (4, 6, 8, 9, 12)
 """In the schedules whose seeds leave these remainders by 20, the ranks vote on snapshots."""
 _MOVING = (4, 6, 11, 19)
 """In the schedules whose seeds leave these remainders by 40, tasks move."""
+_AHEAD = (6, 12, 19, 24, 25, 28, 29, 36, 38)
+"""In the schedules whose seeds leave these remainders by 40, the job has a lookahead."""
 _MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
 
 
 def schedule(seed: int) -> Schedule:
     """Return the schedule of a seed. These jobs are so small that all sidecars would get the inventories."""
     plan = replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
+    plan = _running_ahead(plan) if seed % 40 in _AHEAD else plan
     plan = _moving(plan) if seed % 40 in _MOVING else plan
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)
+
+
+def _running_ahead(plan: Schedule) -> Schedule:
+    """Return a schedule with a lookahead. It is longer, and its faults come later, since a job begins in lockstep."""
+    rng = random.Random(f"ahead {plan.seed}")
+    more = rng.randint(5, 12)
+    times = [fault.at + more * 3 * plan.link * rng.random() for fault in plan.faults]
+    faults = [replace(f, at=at) if f.moment is Moment.TIME else f for f, at in zip(plan.faults, times, strict=True)]
+    plan = replace(plan, lookahead=rng.choice([1, 2, 3, 4, 8]), epochs=plan.epochs + more, faults=tuple(faults))
+    plan = replace(plan, by_shutdown=rng.random() < 0.7, tasks=plan.tasks + rng.choice([0, 3]))
+    if rng.random() < 0.3:
+        plan = replace(plan, every=rng.choice([4, 50]), checkpoint_every=0)
+    if rng.random() < 0.15 or plan.mismatch_at >= 0:
+        return replace(plan, mismatch_at=rng.randrange(plan.epochs), mismatch_is_quiet=rng.random() < 0.5)
+    return replace(plan, unprotected_at=rng.randrange(plan.epochs)) if rng.random() < 0.15 else plan
 
 
 def _moving(plan: Schedule) -> Schedule:

@@ -69,9 +69,8 @@ class World:
         plan = self.schedule
         host = self.hosts[number // plan.ranks_per_host]
         epochs = None if plan.by_shutdown else plan.epochs
-        rank = Rank(
-            number, host, FastMember(number, host.name, epochs=epochs, every=plan.every, fast_commit=FastCommit)
-        )
+        grids = {"every": plan.every, "checkpoint_every": plan.checkpoint_every or None}
+        rank = Rank(number, host, FastMember(number, host.name, epochs=epochs, **grids, fast_commit=FastCommit))
         host.ranks.append(rank)
         return rank
 
@@ -116,7 +115,7 @@ class World:
         plan = self.schedule
         hosts = [rank.host.name for rank in self.ranks]
         layout = assign(plan.tasks, hosts, plan.backups, plan.placement)  # type: ignore[arg-type]
-        first = initial_decision(dict(enumerate(hosts)), layout, stateless=plan.stateless)
+        first = initial_decision(dict(enumerate(hosts)), layout, stateless=plan.stateless, lookahead=plan.lookahead)
         self.log("layout %s on hosts %s", layout.replicas, {h.name: [r.number for r in h.ranks] for h in self.hosts})
         self.etcd.keys["run"] = RUN.encode()
         self.etcd.keys[etcd_keys.decision_key(0)] = first.encode()

@@ -5,16 +5,17 @@ A rank reports before it contributes to the commit of the same epoch. So the roo
 
 from __future__ import annotations
 
+import math
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from taskgraph._native.channel import EpochRunner
 from taskgraph.config import Config
 from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.task_timer import TaskTimer
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.protocol.balance import Imbalance, Judge, Report, joined, shortest_sample_s
+from taskgraph.protocol.balance import WAITS_SHARE, CommitWaits, Imbalance, Judge, Report, joined, shortest_sample_s
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.messages import Topic
@@ -39,6 +40,8 @@ class Balancing:
     ----------
     is_on
         False: do nothing.
+    waited_s
+        Returns how long this rank has waited for commits, since it began.
 
     Attributes
     ----------
@@ -57,6 +60,7 @@ class Balancing:
         control: Control,
         *,
         is_on: bool,
+        waited_s: Callable[[], float],
     ) -> None:
         self._config, self._rank, self._is_on = config, rank, is_on
         self._member, self._replicas, self._runner = member, replicas, runner
@@ -64,7 +68,10 @@ class Balancing:
         self.due = NEVER
         self._timer: TaskTimer | None = None
         self._judge: Judge | None = None
-        self._reports: list[Report] = []
+        self._reports: dict[Epoch, list[Report]] = {}  # with a lookahead a child may be a window ahead
+        self._waited_s, self._reported_wait_s = waited_s, 0.0
+        self._waits: CommitWaits | None = None
+        self._has_named_lookahead = False
         self._setup_s = 0.0
         self._moves = 0
         self._has_advised = self._has_explained = False
@@ -76,7 +83,7 @@ class Balancing:
     def adopt(self, decision: Decision) -> None:
         """Enter a generation. Reports of its children may arrive from now on."""
         self._decision, self._place = decision, tree_place(decision.live, self._rank)
-        self._reports, self._judge, self._after, self.due = [], None, None, NEVER
+        self._reports, self._judge, self._after, self.due = {}, None, None, NEVER
         primaries = decision.layout.primaries
         if self._move is not None and decision.is_move and self._move.primaries != primaries:
             self._after = decision.boundary  # this decision has only added backups
@@ -90,6 +97,7 @@ class Balancing:
             return
         decision, config = self._decision, self._config
         self._setup_s = max(self._setup_s, setup_s)
+        self._reported_wait_s, self._waits = self._waited_s(), CommitWaits(time.monotonic())
         self._timer = TaskTimer(self._runner, decision.boundary)
         self.due = self._timer.due if self._after is None else decision.boundary
         if self._place.parent is None and self._move is None:
@@ -115,7 +123,10 @@ class Balancing:
         if epoch == timer.due and (seconds := timer.advance()) is not None:
             nbytes = sum(replica.nbytes for replica in self._replicas.primaries) * (len(self._decision.ranks_of) > 1)
             setup_s = self._setup_s + nbytes / _BYTES_PER_S
-            self._add(epoch, Report(list(seconds), list(seconds.values()), not self._replicas.why_unprotected, setup_s))
+            before_s, self._reported_wait_s = self._reported_wait_s, self._waited_s()
+            waited_s = self._reported_wait_s - before_s if self._replicas.primaries else math.inf
+            is_protected = not self._replicas.why_unprotected
+            self._add(epoch, Report(list(seconds), list(seconds.values()), is_protected, setup_s, waited_s))
         if self._move is not None and self._after is not None and self._member.safe > self._after:
             self._after = None
             self._control.ask_move(self._decision.generation, self._move)
@@ -126,10 +137,12 @@ class Balancing:
         self._add(epoch, Report.decode(data))
 
     def _add(self, epoch: Epoch, report: Report) -> None:
-        self._reports.append(report)
-        if len(self._reports) <= len(self._place.children):
+        self._reports.setdefault(epoch, []).append(report)
+        if len(self._reports[epoch]) <= len(self._place.children):
             return
-        report, self._reports = joined(self._reports), []
+        report = joined(self._reports.pop(epoch))
+        if self._place.parent is None:
+            self._name_lookahead(report)
         if self._place.parent is not None:
             assert self._transport is not None
             self._transport.send_control(self._place.parent, Topic.TIMES, epoch, report.encode())
@@ -145,6 +158,16 @@ class Balancing:
                 self._has_explained = True
                 why = self._judge.why_no_move
                 self._control.advise(f"the ranks have uneven work, but balance=True moves no task for now: {why}")
+
+    def _name_lookahead(self, report: Report) -> None:
+        """Say once that the job would gain from a lookahead."""
+        share = 0.0 if self._waits is None else self._waits.add(report, time.monotonic())
+        if share >= WAITS_SHARE and report.is_protected and not (self._config.lookahead or self._has_named_lookahead):
+            self._has_named_lookahead = True
+            self._control.advise(
+                f"each rank waits for at least {percent(share)} of its time until all others have finished the epoch: "
+                "give the Job lookahead=16, which lets a rank go on as soon as it has its values, with the same result"
+            )
 
     def _act(self, imbalance: Imbalance, epoch: Epoch, *, is_protected: bool) -> None:
         excess = f"{imbalance.busiest_s / imbalance.mean_s:.1f} times the mean work"

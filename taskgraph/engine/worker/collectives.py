@@ -8,11 +8,11 @@ from hashlib import blake2b
 from weakref import WeakValueDictionary
 
 from taskgraph._native.channel import Port
-from taskgraph._native.collective import Collective, CollectiveChannel
+from taskgraph._native.collective import Collective, CollectiveChannel, out_key
 from taskgraph._native.exchange import Exchange
 from taskgraph._native.graph_runner import GraphRunner
 from taskgraph._native.tree_collective import TreeCollective
-from taskgraph.ids import CollectiveId, Rank, TaskId
+from taskgraph.ids import CollectiveId, Epoch, Rank, TaskId
 from taskgraph.protocol.collective_plan import piece_routes, plan
 from taskgraph.protocol.decision import Decision
 
@@ -39,19 +39,24 @@ class Collectives:
         self._plan = lru_cache(_PLANS)(partial(plan, ranks=ranks, host_of=host_of, own=own))
         self._routes = lru_cache(_PLANS)(partial(piece_routes, ranks=ranks, host_of=host_of, own=own))
 
-    def channel(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
-        """Return the ends that a task has of a collective. They outlive layouts."""
-        return CollectiveChannel(self._runner, collective, _key_of(collective), task, self._find)
+    def channel(self, collective: CollectiveId, task: TaskId, delays: object) -> CollectiveChannel:
+        """Return the ends that a task has of a collective. They outlive layouts. `delays` is None without a delay."""
+        return CollectiveChannel(self._runner, collective, _key_of(collective), task, self._find, delays)
+
+    def out_key(self, collective: CollectiveId, task: TaskId) -> int:
+        """Return the key of the end into which a task puts its value."""
+        return out_key(collective, _key_of(collective), task)
 
     def _find(self, collective: CollectiveId) -> Collective:
         found = self._running.get(collective)
         if found is None:
-            found = self._running[collective] = self._make(collective)
+            found = self._running[collective] = self.make(collective)
         return found
 
-    def _make(self, collective: CollectiveId) -> Collective:
+    def make(self, collective: CollectiveId, due: Epoch = 0) -> Collective:
+        """Return the work of this rank for a collective. With a delay, it is only for the result of the epoch `due`."""
         key, untagged = _key_of(collective), collective._replace(tag="")
         if collective.kind in ("exchange", "scatter"):
-            return Exchange(self._runner, collective, key, self._way, self._routes(untagged))
+            return Exchange(self._runner, collective, key, due, self._way, self._routes(untagged))
         routes = partial(self._routes, untagged)
-        return TreeCollective(self._runner, collective, key, self._way, self._plan(untagged), routes, self._warn)
+        return TreeCollective(self._runner, collective, key, due, self._way, self._plan(untagged), routes, self._warn)

@@ -3,25 +3,31 @@
 Nothing is sent about a graph, unless it may be wrong. The commit shows whether the graph of a finished epoch is valid
 (`taskgraph.protocol.commit`). A wrong graph may also block. Then some rank waits whose graph differs from that of the
 epoch before. After 20 ms it tells the root, which finds out why (`taskgraph.protocol.graph_check`).
+
+With a lookahead the ranks are in different epochs, and no longer have the graphs of earlier ones. So the job first
+repeats those epochs in lockstep, where the mistake shows again and can be named.
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
 from taskgraph._native.collective import CollectiveChannel
-from taskgraph._native.graph_runner import GraphRunner
+from taskgraph._native.delayed import DelayedIn, DelayedOut
 from taskgraph.engine.worker.collectives import Collectives
+from taskgraph.engine.worker.delays import Delays
 from taskgraph.errors import GraphError
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId, delay_of
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.graph import TaskGraph, check
-from taskgraph.protocol.graph_check import GRAPHS, Activity, Answer, Answers, Finding, Question, finding
+from taskgraph.protocol.graph_check import GRAPHS, Activity, Answer, Answers, Question, is_stuck
+from taskgraph.protocol.member import Member
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.tree import tree_place
 from taskgraph.snapshots.replicas import Replicas
 from taskgraph.system.transport import Transport
@@ -39,23 +45,33 @@ class ChannelEnds:
     Ends outlive layouts: the route to a task is looked up each time a graph is connected.
     """
 
-    def __init__(self, runner: EpochRunner, messenger: TaskMessenger, collectives: Collectives | None) -> None:
+    def __init__(
+        self, runner: EpochRunner, messenger: TaskMessenger, collectives: Collectives | None, delays: Delays | None
+    ) -> None:
         self._runner = runner
-        self._collectives = collectives
+        self._collectives, self._delays = collectives, delays
         self.messenger = messenger
 
     def inbound(self, channel: ChannelId) -> InboundChannel:
         """Return the receiving end."""
-        return InboundChannel(self._runner, channel, channel_key(channel))
+        if not delay_of(channel):
+            return InboundChannel(self._runner, channel, channel_key(channel))
+        end = DelayedIn(self._runner, channel, channel_key(channel))
+        end.delays = self._delays
+        return end
 
     def outbound(self, channel: ChannelId) -> OutboundChannel:
         """Return the sending end."""
-        return OutboundChannel(self._runner, channel, channel_key(channel))
+        if not delay_of(channel):
+            return OutboundChannel(self._runner, channel, channel_key(channel))
+        end = DelayedOut(self._runner, channel, channel_key(channel))
+        end.delays = self._delays
+        return end
 
     def collective(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
         """Return the ends that a task has of a collective."""
         assert self._collectives is not None  # the tasks of loops are ours, and compose none
-        return self._collectives.channel(collective, task)
+        return self._collectives.channel(collective, task, self._delays if delay_of(collective) else None)
 
     def processor(
         self, task: TaskId, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]
@@ -93,13 +109,30 @@ class Routes:
 class Composing:
     """Composes the epochs of one rank.
 
+    Parameters
+    ----------
+    delays
+        None: the tasks are those of a loop program, whose graph is ours and cannot be wrong.
+    repeat
+        Asks for a generation that repeats epochs in lockstep.
+
     Attributes
     ----------
     routes
         From this rank to the tasks of the generation.
     """
 
-    def __init__(self, rank: Rank, replicas: Replicas, runner: EpochRunner, transport: Transport | None) -> None:
+    def __init__(
+        self,
+        rank: Rank,
+        member: Member,
+        replicas: Replicas,
+        runner: Any,
+        transport: Transport | None,
+        delays: Delays | None,
+        repeat: Callable[[Repeat], None],
+    ) -> None:
+        self._member, self._delays, self._repeat = member, delays, repeat
         self._rank = rank
         self._replicas = replicas
         self._runner = runner
@@ -135,21 +168,29 @@ class Composing:
         """
         self._composed = -1  # a question that arrives now is answered when all tasks have composed
         changed, idle = self._replicas.compose(epoch, self.routes.to)
-        if changed:
-            self._changed = epoch
+        delays = self._delays
+        if changed:  # the other end of a channel with a delay may miss this change only so much later
+            self._changed = max(self._changed, epoch + (0 if delays is None else delays.longest))
+        if delays is not None and delays.longest:
+            delays.composed(epoch)
         self._composed = epoch
         if self._transport is None:
-            if changed:
+            if epoch <= self._changed:
                 self._check_alone(epoch)
-        elif changed or self._answers.question.epoch == epoch:  # a question may have come before its epoch
+        elif (
+            epoch <= self._changed or self._answers.question.epoch == epoch
+        ):  # a question may have come before its epoch
             self._answer_graphs()
             self._transport.on_idle = self._waited
         return idle
 
     def explain_mismatch(self, epoch: Epoch) -> None:
         """Find, at the root, the channel of a finished epoch that has one end only. Raises GraphError, now or later."""
-        self._mismatched = epoch
-        self._ask(Question(epoch, GRAPHS + 1))
+        if self._member.strides.is_lockstep(epoch):
+            self._mismatched = epoch
+            self._ask(Question(epoch, GRAPHS + 1))
+        else:
+            self._repeat(Repeat(self._member.strides.after(epoch)))
 
     def receive(self, source: Rank, topic: Topic, epoch: Epoch, data: bytes) -> None:
         """Handle a message about the composition of an epoch. It comes from the parent in the tree or from a child."""
@@ -163,7 +204,7 @@ class Composing:
 
     def _check_alone(self, epoch: Epoch) -> None:
         """Check a new graph before it runs, since a single process cannot wait."""
-        if self._runner.fingerprint not in self._valid:
+        if self._runner.fingerprint not in self._valid or (self._delays is not None and self._delays.longest):
             check(self._graphs(), epoch)
             if len(self._valid) >= _REMEMBERED:
                 self._valid.clear()
@@ -171,21 +212,23 @@ class Composing:
 
     def _graphs(self) -> dict[TaskId, TaskGraph]:
         primaries = self._replicas.primaries
-        return {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
+        graphs = {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
+        return graphs if self._delays is None else self._delays.as_checked(graphs, self._composed)
 
     def _waited(self) -> None:
         """Handle that this rank has had nothing to do for a while."""
         runner, question = self._runner, self._answers.question
-        if not isinstance(runner, GraphRunner) or self._transport is None:  # the graph of a loop is ours
+        if self._delays is None or self._transport is None:
             return
-        if question.epoch == self._composed and self._answers.lacks(self._rank):
-            self._add(self._rank, question, Activity(runner.activity, runner.is_finished, self._transport.is_receiving))
-        elif self._changed == self._composed:  # otherwise the graph is that of a finished epoch, so it is valid
+        if question.number < GRAPHS and self._answers.lacks(self._rank):
+            is_waiting_for_data = self._transport.is_receiving or self._member.lacks_slot
+            self._add(self._rank, question, Activity(runner.activity, runner.is_finished, is_waiting_for_data))
+        if self._changed >= self._member.committed:  # otherwise the graph is that of a committed epoch, so it is valid
             self._report_blocked(self._composed)
 
     def _report_blocked(self, epoch: Epoch) -> None:
         if self._parent is None:
-            if epoch >= self._composed:
+            if epoch >= self._member.committed:
                 self._ask(Question(epoch, 0))
         elif self._reported < epoch:
             self._reported = epoch
@@ -223,9 +266,16 @@ class Composing:
             self._check(question.epoch, complete)
 
     def _judge(self, question: Question, activity: Activity) -> None:
-        found, self._last_activity = finding(self._last_activity, activity), activity
-        if found is not Finding.FINISHED:
-            self._ask(Question(question.epoch, GRAPHS if found is Finding.STUCK else question.number + 1))
+        is_stuck_now, self._last_activity = is_stuck(self._last_activity, activity), activity
+        committed, strides = self._member.committed, self._member.strides
+        if question.epoch < committed:
+            return
+        if not is_stuck_now:
+            self._ask(Question(question.epoch, question.number + 1))
+        elif strides.is_lockstep(committed):
+            self._ask(Question(committed, GRAPHS))
+        else:
+            self._repeat(Repeat(strides.after(strides.after(committed))))
 
     def _check(self, epoch: Epoch, graphs: Mapping[TaskId, TaskGraph]) -> None:
         check(graphs, epoch)

@@ -46,8 +46,10 @@ class Control(Protocol):
             The job has ended in another way, or another generation has begun.
         """
 
-    def begins(self, epoch: Epoch) -> bool:
+    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """Return True if an epoch may begin, and note that it does. Otherwise the worker answers messages and retries.
+
+        With a lookahead this is asked only for the first epoch of a stride, and `committed` may be below it.
 
         Raises
         ------
@@ -63,7 +65,7 @@ class Control(Protocol):
         """Returns True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
 
     def ask_move(self, generation: Generation, move: Move) -> None:
-        """Ask for a move, on the root. The generation goes on until the move, or a failure, aborts it."""
+        """Ask for a move, or for a repeat. The generation goes on until the move, or a failure, aborts it."""
 
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""
@@ -95,7 +97,7 @@ class NoControl:
     def conclude(self, generation: Generation, status: int) -> None:
         """Do nothing."""
 
-    def begins(self, epoch: Epoch) -> bool:
+    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """Return True."""
         return True
 

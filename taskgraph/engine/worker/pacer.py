@@ -11,7 +11,7 @@ from taskgraph.ids import Epoch
 from taskgraph.notices import say
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.pacing import CALLS_BYTES, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
-from taskgraph.protocol.snapshot_plan import AHEAD, Vote
+from taskgraph.protocol.snapshot_plan import Vote
 from taskgraph.snapshots.replicas import Replicas
 
 # Looking up a member of an enumeration takes as long as the rest of a vote.
@@ -66,15 +66,18 @@ class Pacer:
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
         self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES
-        is_pace_given = config.protect_every is not None or config.max_lost_s is not None
+        self._is_small = self._is_small and not self._replicas.has_delays and not config.lookahead
+        is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
         if not is_pace_given and any(replica.overrides_committed for replica in primaries):
             self._always = _NEEDED
         else:
             self._always = _PAYS if self._is_small and config.max_lost_s is None else None
 
-    def vote(self, epoch: Epoch) -> int:
-        """Return the `Vote` of this rank, which has just finished an epoch."""
-        if self._is_wanted(epoch + AHEAD):
+    def vote(self, boundary: Epoch) -> int:
+        """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
+        if self._is_small and self._replicas.has_delays:  # the values in flight are pickled for each snapshot
+            self._weigh()
+        if self._is_wanted(boundary):
             self._vote_by_clock()
             return _NEEDED
         always = self._always

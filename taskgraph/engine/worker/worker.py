@@ -25,13 +25,16 @@ from taskgraph.engine.worker.balancing import Balancing
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds, Composing
 from taskgraph.engine.worker.control import NAP_S, Control
+from taskgraph.engine.worker.delays import Delays
 from taskgraph.engine.worker.job_warnings import JobWarnings
+from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId
+from taskgraph.protocol import halting
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
@@ -40,6 +43,7 @@ from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.member import FastMember, RankPhase
 from taskgraph.protocol.messages import ALWAYS, Copy, Fate, RankActions, Topic, fate
 from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
+from taskgraph.protocol.tree import tree_place
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.copies import ArrivedCopy, decode_copy
 from taskgraph.snapshots.replicas import JobDefinition, Replica, Replicas
@@ -104,7 +108,14 @@ class Worker:
         self._control = control
         self._snapshots = snapshots
         self._decision = decision
-        self._member = FastMember(rank, host, epochs=config.epochs, every=config.snapshot_grid, fast_commit=FastCommit)
+        self._member = FastMember(
+            rank,
+            host,
+            epochs=config.epochs,
+            every=config.snapshot_grid,
+            checkpoint_every=None if config.checkpoint_every == "auto" else config.checkpoint_every,
+            fast_commit=FastCommit,
+        )
         codec = definition.codec()
         self._runner = GraphRunner(codec) if definition.is_graph else EpochRunner(codec)
         self._transport: Transport | None = None
@@ -115,23 +126,40 @@ class Worker:
             self._transport.streams_copies = definition.is_graph and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
+        self._delays: Delays | None = None
         if isinstance(self._runner, GraphRunner):
             self._collectives = Collectives(rank, self._runner, self._warnings.warn)
+            self._delays = Delays(self._runner, self._collectives, codec, config.epochs)
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
-        ends = ChannelEnds(self._runner, self._messenger, self._collectives)
+        ends = ChannelEnds(self._runner, self._messenger, self._collectives, self._delays)
         self._replicas = Replicas(definition, self._runner, ends)
+        if self._delays is not None:
+            self._delays.replicas = self._replicas
         self._take_results = definition.take_results
         self._results = ResultExchange(rank, codec, self._transport, only_main=config.results == "main")
         self._awaits_results = False
-        self._composing = Composing(rank, self._replicas, self._runner, self._transport)
+        self._lookahead = Lookahead(rank, self._member, self._replicas, self._runner, self._transport, control)
+        self._composing = Composing(
+            rank, self._member, self._replicas, self._runner, self._transport, self._delays, self._lookahead.repeat
+        )
         self._queue: deque[tuple[Callable[..., RankActions], tuple[Any, ...]]] = deque()
         self._committer = snapshots.committer(self._transport, self._queue)
         self._saves_always = config.snapshot_grid == 1
-        self._saving_s = 0.0
+        self._saving_s = self._waiting_s = 0.0
+        self._balance = 0
+        """Of the last epoch: see `taskgraph.protocol.commit.Contribution`."""
         is_timed = definition.is_graph and bool(config.watch or config.balance)
         self._balancing = Balancing(
-            config, rank, self._member, self._replicas, self._runner, self._transport, control, is_on=is_timed
+            config,
+            rank,
+            self._member,
+            self._replicas,
+            self._runner,
+            self._transport,
+            control,
+            is_on=is_timed,
+            waited_s=self._waited_s,
         )
         self._pacer: Pacer | None = None
         if config.snapshot_grid is None:
@@ -147,6 +175,8 @@ class Worker:
         """While compiled code waits for a commit, a copy that only needs storing is stored on arrival."""
         self._arrived: ArrivedCopy | None = None
         self._fast_commit: FastCommit | None = None
+        self._seen_fast_commit: object = None
+        """The state of the member's fast path when `_fast_commit` was chosen."""
         self._until_first_commit = ExitStack()
 
     def run(self) -> int:
@@ -201,8 +231,13 @@ class Worker:
             self._take_results(self._results.known, is_main)
 
     def _fail(self, error: BaseException) -> None:
+        (task, epoch), early = self.where(), self._lookahead.error
+        if early is not None and early.error is error:
+            task, epoch = early.task, early.epoch
+        elif self._decision.lookahead and self._is_computing and self._lookahead.puts_off(error, task):
+            return
         try:
-            self._control.fail(error, *self.where(), self._member.generation)
+            self._control.fail(error, task, epoch, self._member.generation)
         except JobEnded as ended:
             self._pass_on(ended)
             raise
@@ -217,6 +252,9 @@ class Worker:
         """Between two epochs, build each task anew from its protected state. Only for a job of one rank."""
         self._runner.close()
         self._replicas.rehearse(boundary, self._snapshots)
+        if self._delays is not None:
+            self._delays.adopt(self._composing.routes.to)
+            self._delays.restored()
 
     def close(self) -> int:
         """Release all resources. Return the number of sends that MPI has not completed."""
@@ -276,7 +314,7 @@ class Worker:
             return Doing("waiting", OTHERS if source is None else f"task {source}")
         if code is Worker._run_epochs.__code__ and self._is_committing and fast_commit is not None:
             activity = "computing" if was_held else "waiting" if fast_commit.has_finished else "saving"
-        elif code is Worker._run_generation.__code__:
+        elif code in (Worker._run_generation.__code__, Worker._wait_to_finish.__code__):
             activity = "waiting"
         runs_task = activity == "computing" and self.where()[0] is not None
         return Doing(activity, OTHERS if activity == "waiting" else "", frame if runs_task else None)
@@ -290,6 +328,8 @@ class Worker:
         if len(decision.layout.primaries_of(self._rank)) > _MANY_TASKS:
             self._until_first_commit.enter_context(without_full_collections())
         self._queue.clear()
+        self._lookahead.adopt(decision)
+        self._passes_commits_on = decision.lookahead > 0 and bool(tree_place(decision.live, self._rank).children)
         self._runner.close()
         self._runner.caller = None
         if self._transport is not None:
@@ -298,8 +338,9 @@ class Worker:
         self._balancing.adopt(decision)
         self._warnings.adopt(decision)
         self._messenger.adopt(decision, self._composing.routes.to)
-        if self._collectives is not None:
+        if self._collectives is not None and self._delays is not None:
             self._collectives.adopt(decision, self._composing.routes.to)
+            self._delays.adopt(self._composing.routes.to)
         self._results.adopt(decision)
         self._awaits_results = False
         if self._results.known:
@@ -314,7 +355,9 @@ class Worker:
                     actions = self._next()
                 else:
                     assert self._transport is not None  # a job of one rank never waits
+                    began = time.monotonic()
                     self._transport.pump()
+                    self._waiting_s += time.monotonic() - began
 
     def _execute(self, actions: RankActions) -> RankActions:
         """Execute actions. Return the actions that follow from the last of them."""
@@ -348,46 +391,95 @@ class Worker:
     # ---- epochs ----
 
     def _run_epochs(self, action: do.RunEpoch) -> RankActions:
-        """Run an epoch, and further ones as long as compiled code commits them.
+        """Run an epoch or a stride, and further ones as long as compiled code commits them.
 
-        Returns the actions that the member returns for the last epoch.
+        Returns the actions that the member returns for the last one.
         """
-        epoch = action.epoch
+        member, replicas, pacer, vote = self._member, self._replicas, self._pacer, _NO_VOTE
+        epoch, reached, needs_lockstep = action.epoch, None, False
         fast_commit = self._fast_commit = self._begin_fast_path()
         if fast_commit is not None or epoch > self._decision.boundary:
             self._until_first_commit.close()
-        replicas, pacer, vote = self._replicas, self._pacer, _NO_VOTE
         has_callbacks = any(replica.overrides_committed for replica in replicas.primaries)
-        called = -1 if fast_commit is None else fast_commit.safe
-        has_backups = self._transport is not None and self._member.has_backups
+        called = -1 if fast_commit is None else fast_commit.called
+        has_backups = self._transport is not None and member.has_backups
+        has_lookahead = self._decision.lookahead > 0
         while True:
-            idle = self._compute(epoch)
-            if has_backups and self._member.is_behind:
+            if has_lookahead:
+                idle, balance, boundary = self._run_stride(epoch)
+                strides = member.strides
+                reached = None if boundary == strides.after(epoch) else boundary
+                following = strides.after(boundary)
+                needs_lockstep = bool(replicas.why_unprotected) and following < strides.stop
+                if member.fast_commit is not self._seen_fast_commit:  # a commit within the stride has changed the path
+                    fast_commit = self._fast_commit = self._begin_fast_path()
+                    called = -1 if fast_commit is None else fast_commit.called
+            else:
+                if not self._control.begins(epoch, epoch):
+                    self._wait_to_begin(epoch)
+                idle, balance, boundary, following = self._compute(epoch), self._balance, epoch + 1, epoch + 2
+            if has_backups and member.is_behind:
                 self._receive_acknowledgements()
             if pacer is not None:
-                vote = pacer.vote(epoch)
-            if fast_commit is None or self._committer is None or replicas.asked != NO_END:
+                vote = pacer.vote(following)
+            if fast_commit is None or self._committer is None or replicas.asked != NO_END or needs_lockstep:
                 break
-            if replicas.has_calls and fast_commit.saves_next:  # the snapshot has to contain them: see `SlotWriter`
-                self._committer.end()
+            if reached is not None or ((replicas.has_calls or replicas.has_delays) and fast_commit.saves_next):
+                self._committer.end()  # the snapshot has to contain the calls and the values: see `SlotWriter`
                 break
             self._is_committing = True
-            done = self._committer.commit(idle, self._runner.balance, vote)
+            done = self._committer.commit(idle, balance, vote)
             self._is_committing = False
             if done == NOT_DONE:
                 break
             if done == LEFT:
                 return ()
-            if (has_callbacks or replicas.has_calls) and (until := fast_commit.safe) > called:
+            if (has_callbacks or replicas.has_calls) and (until := fast_commit.called) > called:
                 for task in replicas.awaiting_commit():
                     replicas.committed(task, called, until, self._snapshots)
                     self._check_floor()
                 called = until
-            epoch += 1
-        return self._member.finished(idle, replicas.asked, self._runner.balance, vote)
+            epoch = boundary
+        return member.finished(idle, replicas.asked, balance, vote, reached, needs_lockstep)
+
+    def _run_stride(self, start: Epoch) -> tuple[int, int, Epoch]:
+        """Run the epochs of a stride, and wait until it may be reported.
+
+        Returns the bits of its idle epochs, its balance, and the boundary that the tasks have reached.
+        """
+        member, replicas, lookahead = self._member, self._replicas, self._lookahead
+        assert self._transport is not None
+        if not self._control.begins(start, member.committed):
+            self._wait_to_begin(start)
+        idle = balance = 0
+        for epoch in range(start, member.strides.after(start)):
+            if lookahead.needs_each_epoch and not lookahead.before_epoch(epoch):
+                break
+            if self._compute(epoch):
+                idle |= 1 << epoch - start
+            balance += self._balance
+            lookahead.reached = epoch + 1
+            if lookahead.needs_each_epoch or replicas.asked != NO_END:
+                lookahead.after_epoch()
+        if self._queue or not (member.may_finish and lookahead.may_finish):
+            self._wait_to_finish()
+        return idle, balance % 2**64, lookahead.reached
+
+    def _wait_to_finish(self) -> None:
+        """Answer messages, as during an epoch, until the stride before is committed and an end is confirmed."""
+        assert self._transport is not None
+        self._is_computing = True
+        self._handle_all()
+        while not (self._member.may_finish and self._lookahead.may_finish):
+            self._transport.pump()
+        self._is_computing = False
 
     def _wants_snapshot(self, boundary: Epoch) -> bool:
         return self._control.wants_snapshot(boundary) or self._balancing.wants_snapshot(boundary)
+
+    def _waited_s(self) -> float:
+        """Return how long this rank has waited for commits."""
+        return self._waiting_s + (0 if self._committer is None else self._committer.waiting_ns / 1e9)
 
     def _spent_s(self) -> float:
         """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
@@ -410,7 +502,7 @@ class Worker:
 
     def _begin_fast_path(self) -> FastCommit | None:
         """Let compiled code commit the next epochs. Return its commit state, or None if it cannot commit them."""
-        fast_commit = self._member.fast_commit
+        fast_commit = self._seen_fast_commit = self._member.fast_commit
         if self._committer is None or not isinstance(fast_commit, FastCommit):
             return None
         writers = self._snapshots.writers(replica.id for replica in self._replicas.primaries)
@@ -430,8 +522,6 @@ class Worker:
 
     def _compute(self, epoch: Epoch) -> bool:
         """Run an epoch up to its commit. Return True if no task composed anything."""
-        if not self._control.begins(epoch):
-            self._wait_to_begin(epoch)
         self._runner.begin(epoch)
         if trace.hook is not None:
             trace.hook("epoch", epoch)
@@ -444,6 +534,9 @@ class Worker:
             replicas.before_audit()
         idle = self._composing.compose(epoch)
         self._runner.run()
+        self._balance = self._runner.balance
+        if replicas.has_delays and self._delays is not None:
+            self._balance = (self._balance + self._delays.finish(epoch)) % 2**64
         if first_changed(replicas.bindings) >= 0:
             replicas.check_changed_tasks()
         if is_audited:
@@ -454,6 +547,9 @@ class Worker:
             if trace.hook is not None:
                 trace.hook("send.pending", None)
             self._transport.finish_sends()
+            # Other ranks may wait for a commit that passes through this one, which may never have to wait itself.
+            while self._passes_commits_on and self._transport.poll():
+                pass
         self._is_computing = False
         return idle
 
@@ -470,7 +566,7 @@ class Worker:
         assert self._transport is not None
         self._is_computing = True
         self._handle_all()
-        while not self._control.begins(epoch):
+        while not self._control.begins(epoch, self._member.committed):
             if not self._transport.serve():
                 time.sleep(NAP_S)
         self._is_computing = False
@@ -504,6 +600,8 @@ class Worker:
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
         for task, calls_done in self._decision.calls_done:
             self._replicas.forget_calls(task, calls_done)
+        if self._delays is not None:
+            self._delays.restored()
         if self._pacer is not None:
             self._pacer.adopted()
         self._balancing.restored(time.monotonic() - began)
@@ -604,6 +702,9 @@ class Worker:
             return
         if kind is Topic.WARNING:
             self._warnings.receive(data)
+            return
+        if kind in halting.TOPICS:
+            self._lookahead.receive(source, kind, data)
             return
         if kind is Topic.TIMES:
             self._balancing.receive(epoch, data)

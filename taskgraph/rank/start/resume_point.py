@@ -67,7 +67,8 @@ def first_decision(
     TaskgraphError
         The job was launched again, but its state is lost.
     """
-    fresh = initial_decision(host_of, layout, checkpoint=checkpoint)
+    lookahead = config.lookahead if len(host_of) > 1 else 0
+    fresh = initial_decision(host_of, layout, checkpoint=checkpoint, lookahead=lookahead)
     if attempt == 0:
         return fresh
     found = first_decision_after_relaunch(
@@ -77,6 +78,7 @@ def first_decision(
         inherited,
         had_begun=had_begun,
         checkpoint=None if checkpoint is None else checkpoint.boundary,
+        lookahead=lookahead,
     )
     if isinstance(found, StateLost):
         raise TaskgraphError(

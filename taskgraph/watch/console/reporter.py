@@ -15,6 +15,7 @@ from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
@@ -87,6 +88,12 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
 
 def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
     """Return a move as the record has it; its text is the message. None if the decision has only prepared one."""
+    if (repeat := recovered.decision.repeat) is not None:
+        reason = "an error, which may not count" if repeat.status == NO_END else "the epoch that called shutdown"
+        text = (
+            f"the job goes back to {position}, and repeats up to epoch {repeat.until - 1}: ranks had run past {reason}"
+        )
+        return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text)
     if not (ranks := moved(recovered.before, recovered.decision)):
         return None
     which = "; ".join(_takeovers(recovered))

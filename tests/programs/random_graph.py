@@ -1,0 +1,179 @@
+"""Random graphs with delays and late tasks, each compared with a plain loop.
+
+The graph changes every few epochs, and the job ends after a number of epochs, or because tasks call ``shutdown``.
+
+    mpirun -n 4 python tests/programs/random_graph.py --seeds 1 2 3 --lookaheads 0 1 8
+    taskgraph chaos -- mpirun -n 4 python tests/programs/random_graph.py --end one --lookaheads 8 --epochs 300
+"""
+
+import argparse
+import functools
+import os
+import random
+import signal
+import sys
+import time
+import zlib
+from typing import NamedTuple
+
+import numpy as np
+
+import taskgraph as tg
+
+KINDS = ("channel",) * 8 + ("allreduce", "reduce", "broadcast", "allgather", "reduce_scatter", "scatter", "exchange")
+DELAYS = (0, 0, 1, 2, 5)
+ENDS = ("epochs", "one", "all", "several")
+STATUS = 0
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--seeds", type=int, nargs="+", default=[0])
+parser.add_argument("--lookaheads", type=int, nargs="+", default=[8])
+parser.add_argument("--epochs", type=int, default=40)
+parser.add_argument("--end", choices=ENDS, help="who calls shutdown; by default the seed decides")
+parser.add_argument("--sleep", type=float, default=0.003, help="seconds that a late task sleeps")
+parser.add_argument("--slow-tasks", type=int, nargs="+", default=[], help="always late, so that balance moves tasks")
+parser.add_argument("--stop-at", type=int, help="task 0 sends itself SIGUSR1 in this epoch")
+args = parser.parse_args()
+
+
+class Link(NamedTuple):
+    """A channel from the first of the tasks to the second, or a collective among them."""
+
+    kind: str
+    tag: int
+    delay: int
+    tasks: tuple[int, ...]
+
+    @property
+    def senders(self):
+        return self.tasks[:1] if self.kind in ("channel", "broadcast", "scatter") else self.tasks
+
+    @property
+    def receivers(self):
+        return {"channel": self.tasks[1:], "reduce": self.tasks[:1]}.get(self.kind, self.tasks)
+
+    def ends(self, ctx, *, sends):
+        if self.kind == "channel":
+            make, other = (ctx.outbound, self.tasks[1]) if sends else (ctx.inbound, self.tasks[0])
+            return make(other, self.tag, delay=self.delay)
+        root = {"root": self.tasks[0]} if self.kind in ("reduce", "broadcast", "scatter") else {}
+        return getattr(ctx, self.kind)(self.tag, among=self.tasks, delay=self.delay, **root)
+
+    def sent(self, sender, x):
+        if self.kind == "exchange":
+            return {task: x + task for task in self.tasks if (x[0] + task) % 2}
+        return np.stack([x + task for task in self.tasks]) if "scatter" in self.kind else x + sender
+
+    def received(self, receiver, states):
+        """Return what the plain loop delivers. The values are integers, so the order of a sum does not matter."""
+        values = {sender: self.sent(sender, states[sender]) for sender in self.senders}
+        if self.kind == "exchange":
+            return {sender: value[receiver] for sender, value in values.items() if receiver in value}
+        if self.kind == "allgather":
+            return list(values.values())
+        total = sum(values.values())
+        return total[self.tasks.index(receiver)] if "scatter" in self.kind else total
+
+
+class Graph:
+    def __init__(self, seed):
+        rng = random.Random(seed)
+        self.seed, self.tasks, self.period = seed, rng.randint(3, 7), rng.choice([1, 7, 1000])
+        self.size = rng.choice([3, 3, 20_000])
+        self.end = args.end or ENDS[seed % len(ENDS)]
+        self.epochs = args.epochs - rng.randrange(8)
+        self.ender = rng.randrange(self.tasks)
+        self._links = functools.cache(self._drawn)
+
+    def _drawn(self, phase):
+        rng = random.Random(f"{self.seed} {phase}")
+        links = []
+        for tag in range(rng.randint(2, 10)):
+            kind = rng.choice(KINDS)
+            tasks = rng.sample(range(self.tasks), 2 if kind == "channel" else rng.randint(2, self.tasks))
+            links.append(Link(kind, tag, rng.choice(DELAYS), tuple(tasks if kind == "channel" else sorted(tasks))))
+        return links
+
+    def sent_in(self, epoch):
+        return self._links(epoch // self.period)
+
+    def due_in(self, epoch):
+        """Return the links that are read in an epoch. Those of epoch 0 are read from the start, and give None."""
+        return [link for d in sorted(set(DELAYS)) for link in self.sent_in(max(epoch - d, 0)) if link.delay == d]
+
+    def status_asked(self, task, epoch):
+        """Return the status with which a task calls ``shutdown`` in an epoch, or None. Later calls must not count."""
+        beyond = epoch + 1 - self.epochs
+        if beyond == 0 and (self.end == "all" or (self.end != "epochs" and task == self.ender)):
+            return STATUS
+        return 9 if self.end == "several" and beyond == 1 + task % 3 else None
+
+    def plain_loop(self):
+        history = [[first(task, self.size) for task in range(self.tasks)]]
+        for epoch in range(self.epochs):
+            history.append([])
+            for task, x in enumerate(history[epoch]):
+                links = [link for link in self.due_in(epoch) if task in link.receivers]
+                values = [
+                    link.received(task, history[epoch - link.delay]) if epoch >= link.delay else None for link in links
+                ]
+                history[-1].append(mixed(x, values))
+        return history[-1]
+
+
+def first(task, size):
+    return np.arange(size, dtype=np.int64) * (task + 1)
+
+
+def mixed(x, values):
+    for value in values:
+        parts = [*value, *value.values()] if isinstance(value, dict) else value if isinstance(value, list) else [value]
+        for part in parts:
+            x = (31 * x + (7 if part is None else part)) % 1_000_003
+    return (3 * x + 1) % 1_000_003
+
+
+class Node(tg.Task):
+    def __init__(self, graph):
+        self.graph = graph
+
+    def init(self, framework):
+        self.x = framework.protect("x", first(framework.task_id, self.graph.size))
+
+    def set_epoch(self, ctx, epoch):
+        sent = [link for link in self.graph.sent_in(epoch) if ctx.task_id in link.senders]
+        due = [link for link in self.graph.due_in(epoch) if ctx.task_id in link.receivers]
+        ctx.compose(functools.partial(self.send, sent), outs=[link.ends(ctx, sends=True) for link in sent])
+        ctx.compose(self.update, ins=[link.ends(ctx, sends=False) for link in due])
+
+    def send(self, links, ins, outs):
+        task, epoch = self.ctx.task_id, self.ctx.epoch
+        if task in args.slow_tasks or hash((task, epoch, self.graph.seed)) % 8 == 0:
+            time.sleep(args.sleep)
+        if (task, epoch) == (0, args.stop_at):
+            os.kill(os.getpid(), signal.SIGUSR1)
+        for link, out in zip(links, outs, strict=True):
+            out.put(link.sent(task, self.x), copy=link.tag % 2 == 0)
+
+    def update(self, ins, outs):
+        if self.graph.end == "several" and self.ctx.epoch > self.graph.epochs and self.ctx.task_id == 0:
+            raise ValueError("this epoch is beyond the end of the job, so this error does not count")
+        self.x[:] = mixed(self.x, [channel.get() for channel in ins])
+        if (status := self.graph.status_asked(self.ctx.task_id, self.ctx.epoch)) is not None:
+            self.ctx.shutdown(status)
+
+    def exit(self):
+        return self.x
+
+
+for seed in args.seeds:
+    graph = Graph(seed)
+    for lookahead in args.lookaheads:
+        epochs = graph.epochs if graph.end == "epochs" else None
+        job = tg.Job(f"random-{seed}-{lookahead}", graph.tasks, epochs=epochs, lookahead=lookahead)
+        job.set_task_builder(lambda task_id, graph=graph: Node(graph))
+        if (status := job.start()) != STATUS:
+            sys.exit(status)
+        if job.is_main:
+            verdict = "right" if np.array_equal(job.results, graph.plain_loop()) else "wrong"
+            print(f"seed {seed}, lookahead {lookahead}: {zlib.crc32(np.array(job.results)):08x} {verdict}", flush=True)
