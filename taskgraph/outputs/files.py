@@ -297,7 +297,7 @@ class OutputFiles:
         if self._recorder is not None and self._is_first_rank:
             with self._unrecorded(), suppress(OSError):
                 self._keep_previous_run()
-                self._keep_first_launch()
+                self._keep_earlier_starts()
         meet("before the journal begins", 0)
         if self._recorder is not None:
             self._end_start()
@@ -318,13 +318,17 @@ class OutputFiles:
         for logs in map(ChangeLogs, self._places.starts()):
             journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
 
-    def _keep_first_launch(self) -> None:
-        """Keep what a relaunch has destroyed that has no state to resume from, such as a backup of old results."""
+    def _keep_earlier_starts(self) -> None:
+        """Keep what was destroyed on the way to a resume that will not happen, since the job starts afresh.
+
+        That is the work of launches that were refused or have failed before their loop, and of this one if it is a
+        relaunch without a state. Only a first launch destroys what the user has asked for.
+        """
         assert self._config is not None
-        if (attempt := SupervisedAttempt.of(self._config.supervised)) is not None and attempt.number:
-            journal = self._journal
-            kept = {path for start in self._places.starts() for path in journal.keep_destroyed(start)}
-            tell_of_salvage(kept, journal)
+        attempt, journal = SupervisedAttempt.of(self._config.supervised), self._journal
+        is_relaunch = attempt is not None and attempt.number > 0
+        starts = [start for start in self._places.starts() if is_relaunch or start != self._places.start]
+        tell_of_salvage({path for start in starts for path in journal.keep_destroyed(start)}, journal)
 
     def _record_loop(self) -> None:
         assert self._recorder is not None
@@ -721,6 +725,12 @@ class OutputFiles:
         if recorder is not None and self._places.start.exists():
             recorder.record_start(self._places.start)
         self.report.flush()
+
+    def leave_to_resume(self) -> None:
+        """Say what becomes of the files that the code before the loop has destroyed, as the job fails on its way."""
+        with self._unrecorded(), suppress(OSError):
+            if self._is_first_rank and ChangeLogs(self._places.start).copies():
+                way_back.leave_to_resume("the job has not reached its saved step")
 
     def leave(self) -> None:
         """Note how this process leaves its files, since the job has stopped."""

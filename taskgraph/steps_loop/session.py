@@ -511,6 +511,8 @@ class Session:
             status = status_of_program()
             if self.saved is not None and self.other_ranks is not None and self.other_ranks.has_refused:
                 self.files.leave_as_found(self.saved.outputs, self._meet_for_files)
+            elif self.saved is not None and status:
+                self.files.leave_to_resume()
             if self._checked is not None and not status and self.saved is None:
                 self._checked.end()
             if self.handlers.has_left and getattr(sys, "last_value", None) is None:

@@ -187,10 +187,21 @@ FRAMES = "        append(f'frames/{step}', step)"
 def test_a_refused_run_undoes_nothing_and_the_next_one_brings_back_what_it_has_removed(tmp_path):
     before = f"{CLEARS}\n    rate = sys.argv[1:] and 2"
     script = failed_in_step_5(tmp_path, f"{FRAMES}, append('log', step), bool(rate)", before, ranks=None)
-    assert run(script, "another case", ranks=None, checkpoint="saved").status == 1
+    refused = run(script, "another case", ranks=None, checkpoint="saved")
+    assert (refused.status, "The next resume brings them back" in refused.stderr) == (1, True), refused
     assert (tmp_path / "log").read_text() == lines(*range(6))
     resumed(script, ranks=None)
     assert tree(tmp_path / "frames") == {str(step): b"%d\n" % step for step in range(8)}
+
+
+def test_a_run_that_starts_afresh_keeps_what_a_refused_run_has_removed(tmp_path):
+    before = f"{CLEARS}\n    rate = sys.argv[1:] and 2"
+    script = failed_in_step_5(tmp_path, f"{FRAMES}, bool(rate)", before, ranks=None)
+    (tmp_path / "frames" / "notes").write_text("mine")
+    assert run(script, "another case", ranks=None, checkpoint="saved").status == 1
+    done = run(script, "another case", ranks=None, checkpoint="saved", resume="never")
+    assert (done.status, "the old content is in" in done.stderr) == (0, True), done
+    assert [path.read_text() for path in (tmp_path / HOME / "undone").rglob("notes*")] == ["mine"]
 
 
 @pytest.mark.soak
