@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
+from taskgraph.protocol.balance import CommitWaits, Report, joined
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 RANDOM, AHEAD = PROGRAMS / "random_graph.py", PROGRAMS / "ahead.py"
@@ -95,3 +96,19 @@ def test_a_repeat_that_gives_another_state_is_not_protected(mpirun, tmp_path):
 def test_nobody_runs_ahead_in_a_job_that_is_not_protected(mpirun, tmp_path):
     done = ahead(mpirun, tmp_path, "unprotected")
     assert (done.status, "NOT PROTECTED" in done.stderr, "repeats" in done.stderr) == (3, True, False), done
+
+
+def test_a_lookahead_would_pay_if_even_the_rank_that_waits_least_does_so_in_two_samples():
+    def shares(*waits_s):
+        waits = CommitWaits(0.0)
+        reports = [joined([Report([], [], True, 0.0, one) for one in of_ranks]) for of_ranks in waits_s]
+        return [waits.add(report, 2.0 * at) for at, report in enumerate(reports, 1)]
+
+    assert shares((1.0, 1.5), (1.8, 0.5), (1.0, 1.0)) == [0.0, 0.25, 0.25]
+    assert shares((0.0, 1.5), (0.0, 1.5)) == [0.0, 0.0]  # one rank always has the most work
+
+
+@pytest.mark.soak
+def test_a_job_whose_ranks_are_late_in_turns_is_told_of_the_option_once(mpirun, tmp_path):
+    done = ahead(mpirun, tmp_path, "turns")
+    assert done.stderr.count("give the Job lookahead=") == 1, done

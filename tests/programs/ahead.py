@@ -60,8 +60,13 @@ class Forgetful(Counter):
         super().set_epoch(ctx, epoch)
 
 
-job = tg.Job("ahead", 2, lookahead=32)
-job.set_task_builder(lambda task_id: Forgetful() if CASE == "unprotected" else Counter())
+class LateInTurns(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: time.sleep(0.03 * ((epoch + ctx.task_id) % 2)))
+
+
+job = tg.Job("ahead", 2, epochs=400, progress="lines") if CASE == "turns" else tg.Job("ahead", 2, lookahead=32)
+job.set_task_builder(lambda task_id: {"unprotected": Forgetful, "turns": LateInTurns}.get(CASE, Counter)())
 status = job.start()
 if job.is_main:
     print("results", job.results)
