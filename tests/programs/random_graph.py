@@ -79,7 +79,7 @@ class Graph:
     def __init__(self, seed):
         rng = random.Random(seed)
         self.seed, self.tasks, self.period = seed, rng.randint(3, 7), rng.choice([1, 7, 1000])
-        self.size = rng.choice([3, 3, 20_000])
+        self.size = rng.choice([3, 3, 40_000])
         self.end = args.end or ENDS[seed % len(ENDS)]
         self.epochs = args.epochs - rng.randrange(8)
         self.ender = rng.randrange(self.tasks)
