@@ -36,6 +36,7 @@ cdef class SlotTable:
     cdef uint64_t* header
     cdef Entry* entries
     cdef readonly int capacity
+    cdef public bint frees_shared
     cdef dict by_task           # task -> its slots
     cdef int indexed            # slots below this are in `by_task`
     cdef int* own               # slots that this object has added or taken

@@ -30,6 +30,8 @@ Rule 8: a commit frees the snapshots in the slots of its process, and those that
 began. Every snapshot is freed that way: one completed later is in a slot of a live rank, or a new generation begins.
 Rule 9: at most one slot refers to a piece of memory. `place` stores the size last, so that a process killed in between
 leaves a slot without memory.
+Rule 10: the slots of the task SHARED have the state that all tasks share (`taskgraph.snapshots.packs`). They stay with
+no process, so the commit of any process that uses them frees them.
 
 Everything else in an entry is written by the owner of the slot, between changes of the word.
 """
@@ -52,9 +54,11 @@ cdef enum:
     FLOOR = 8                   # positions in the header, in words
     USED = 9
     HELD_BACK = 10
+    _SHARED = -2                # an entry has its task plus 1, and 0 there means none
     _RECENT = 8                 # a snapshot is compared with so many ranges; this is more than a task has snapshots
 
 SIZE = _SIZE
+SHARED = _SHARED
 EMPTY, TAKING, MAKING, FREE, WRITING, WHOLE, REFUSED, DAMAGED = (
     _EMPTY, _TAKING, _MAKING, _FREE, _WRITING, _WHOLE, _REFUSED, _DAMAGED)
 FENCED, GONE, HELD, FULL = _FENCED, _GONE, _HELD, _FULL
@@ -113,6 +117,11 @@ cdef class SlotTable:
     ----------
     memory
         The mapped file, writable. It stays exported as long as this object lives.
+
+    Attributes
+    ----------
+    frees_shared : bool
+        Whether `free_below` also looks at the slots of SHARED (rule 10).
 
     Raises
     ------
@@ -194,6 +203,10 @@ cdef class SlotTable:
             self.by_task.setdefault(<int64_t>load(&self.entries[i].task) - 1, []).append(i)
         return self.by_task.get(task, [])
 
+    def has_slots(self, int64_t task):
+        """Return True if a task has ever had a slot."""
+        return bool(self.slots_of(task))
+
     def look(self, int index):
         """Return the state, fence and cycle of a slot. They are read in one step."""
         cdef uint64_t word = load(&self.at(index).word)
@@ -250,7 +263,7 @@ cdef class SlotTable:
         is_new = load(&entry.owner) != owner              # otherwise it is in `own`
         store(&entry.owner, owner)
         self.move(index, next_cycle, _TAKING, _MAKING)
-        if is_new:
+        if is_new and <int64_t>load(&entry.task) - 1 != _SHARED:
             self.own[self.num_own] = index
             self.num_own += 1
         return True
@@ -390,6 +403,10 @@ cdef class SlotTable:
         for i in range(self.num_own):
             if self.free_one(self.own[i], boundary, generation) == _FENCED:
                 return _FENCED
+        if self.frees_shared:
+            for i in self.slots_of(_SHARED):
+                if self.free_one(i, boundary, generation) == _FENCED:
+                    return _FENCED
         if self.left:
             for i, _ in self.left:
                 if self.free_one(i, boundary, generation) == _FENCED:
@@ -469,7 +486,7 @@ cdef class SlotTable:
         cdef int i
         self.slots_of(0)                                  # so that `by_task` is complete
         try:
-            for task in sorted(self.by_task):
+            for task in sorted(self.by_task.keys() - {_SHARED}):
                 for i in self.by_task[task]:
                     if not self.copy_whole(i, &one):
                         continue

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from taskgraph.checkpoints.file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
@@ -13,8 +14,10 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, few, template_of
 from taskgraph.snapshots.notes import committed_called_of
 from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.shared_parts import contents_of
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.system.once import is_first_on_host
+from taskgraph.tasks.framework import LARGE_STATE, SavedParts
 
 log = logging.getLogger(__name__)
 
@@ -92,12 +95,12 @@ class TaskFiles:
     def _file(self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool) -> TaskFile | None:
         slots = self._slots
         held = slots.find(task, name.boundary)  # of any generation: an earlier one wrote the snapshots resumed from
-        mapped = None if held is None else slots.map(held)
-        if held is None or mapped is None:
-            return None
-        if slots.verify(held) is Refusal.DAMAGED:
+        found = Refusal.GONE if held is None else contents_of(slots, held)
+        if found is Refusal.DAMAGED:
             raise CheckpointError(f"the snapshot of task {task} in shared memory does not match its checksum")
-        kept, contents = parts_of_file(self._parts.get(task, ()), mapped.contents(), final=final)
+        if held is None or isinstance(found, Refusal):
+            return None
+        kept, contents = parts_of_file(self._parts.get(task, ()), found.parts, final=final)
         head = Head(
             job=self._store.job,
             num_tasks=self._num_tasks,
@@ -112,7 +115,7 @@ class TaskFiles:
             began=tuple(self._began.get(task, {}).items()),
         )
         # A complete slot is never written to. So if it is still complete after the read, the verified data was read.
-        return TaskFile(head, contents, lambda: may_go_on() and slots.table.is_whole(held.slot, held.cycle))
+        return TaskFile(head, contents, lambda: may_go_on() and found.are_valid(slots))
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
         """Restore a task from a checkpoint, like `CheckpointReader`."""
@@ -178,10 +181,19 @@ class CheckpointReader:
             if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")
             if replica.framework.parts is not None:
-                replica.framework.parts.expect(sum(head.lengths))
+                self._expect(replica.framework.parts, self._manifest, head)
             strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
             reader.fill([*arrays, *strings])
         return head, strings
+
+    def _expect(self, parts: SavedParts, manifest: Manifest, head: Head) -> None:
+        """Tell a loop how much it is about to read, so that it can refuse what the host has no room for."""
+        nbytes, shared = sum(head.lengths), 0
+        if nbytes > LARGE_STATE and parts.shared_memory is not None:
+            summary = read_summary(self._store, manifest, head.task)  # by another reader: `fill` reads in sequence
+            shared = 0 if summary is None else summary.shared_bytes
+            parts.shared_memory.claim_to_resume(shared)
+        parts.expect(nbytes - shared)
 
 
 def _compare(name: Name, replica: Replica, head: Head) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence, Sized
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from taskgraph._native.committer import Committer
+from taskgraph._native.slots import SHARED
 from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.checkpoints.file import memory_of
 from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.errors import EpochAborted, TaskgraphError
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -16,10 +20,15 @@ from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History, in_current_history
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.protocol.shared_pieces import Digest
 from taskgraph.snapshots import copies
 from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.notes import END_BITS, committed_called_of, exit_status_of, note
+from taskgraph.snapshots.notes import END_BITS, REFERENCES, committed_called_of, exit_status_of, has_references, note
+from taskgraph.snapshots.packs import Packs, as_piece
+from taskgraph.snapshots.pieces import StoredPiece, references_of
 from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.shared_memory import PackMemory
+from taskgraph.snapshots.shared_parts import contents_of, without_pieces
 from taskgraph.snapshots.slot_delta import Delta, WrittenSnapshot, send_held
 from taskgraph.snapshots.slot_file import Form, StoredSnapshot
 from taskgraph.snapshots.slots import Refusal, SlotDir
@@ -53,10 +62,11 @@ class HostSnapshots:
         self._taken: defaultdict[TaskId, dict[tuple[Epoch, Generation], WrittenSnapshot]] = defaultdict(dict)
         self._resumed: dict[TaskId, StoredSnapshot] = {}
         self._generation: Generation = 0
+        self._packs = Packs(slots)
 
     def held(self) -> Collection[SnapshotId]:
         """Return the complete snapshots of the host."""
-        return [id_of(snapshot) for snapshot in self._slots.inventory()]
+        return [id_of(snapshot) for snapshot in self._slots.inventory() if snapshot.task != SHARED]
 
     def held_of(self, task: TaskId) -> Collection[SnapshotId]:
         """Return the complete snapshots of a task on this host, without requested exit statuses."""
@@ -67,9 +77,16 @@ class HostSnapshots:
         self.release(replica.id)
         at_once = not generations_before(self._generation)
         form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.framework.parts is not None)
+        if replica.framework.shared:  # the references to its pieces are one more part
+            shared = replica.shared_arrays
+            form = replace(form, sizes=tuple(size * (at not in shared) for at, size in enumerate(form.sizes)))
+            form = replace(form, is_open=True)
+            if at_once and shared:
+                self._packs.reserve(list(shared.values()), self._generation)
         writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, at_once=at_once)
         if replica.framework.parts is not None:
             replica.framework.parts.memory = writer.pool
+            replica.framework.parts.shared_memory = PackMemory(self._packs, replica.id, self._generation)
         if self._checkpoints is not None:
             self._checkpoints.declare(replica)
 
@@ -101,7 +118,11 @@ class HostSnapshots:
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
             replica = replicas[task]
             if replica.calls or replica.in_flight or not writer.repeat(boundary, generation, noted):
-                self._write(writer, snapshot, noted, replicas.parts(task))
+                parts = replicas.parts(task)
+                if shared := replica.shared_among(parts):
+                    parts = without_pieces(parts, shared, partial(self._packs.add, boundary, generation))
+                    noted |= REFERENCES
+                self._write(writer, snapshot, noted, parts)
                 if replica.has_only_arrays:
                     writer.prepare(replica.arrays)
 
@@ -156,9 +177,24 @@ class HostSnapshots:
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
         """Fill the arrays of a task, and return its other parts. A loop copies large ones straight to their place."""
+        if has_references(snapshot.note):
+            return self._read_with_pieces(snapshot, replica)
         if replica.framework.parts is None or replica.arrays or snapshot.size <= LARGE_STATE:
             return self._slots.read(snapshot, replica.arrays)
         return self._slots.view(snapshot)
+
+    def _read_with_pieces(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
+        contents = contents_of(self._slots, snapshot)
+        if isinstance(contents, Refusal):
+            return contents
+        if replica.framework.parts is not None and not replica.arrays and sum(map(len, contents.parts)) > LARGE_STATE:
+            return contents.parts
+        count = len(replica.arrays)
+        if [array.nbytes for array in replica.arrays] != list(map(len, contents.parts[:count])):
+            return Refusal.OTHER_FORM
+        for array, part in zip(replica.arrays, contents.parts, strict=False):
+            memory_of(array)[:] = part
+        return contents._replace(parts=contents.parts[count:]).copies(self._slots)
 
     def note_calls(self, task: TaskId, calls_done: int) -> None:
         """Record that the `on_commit` calls of a task numbered below `calls_done` have been made.
@@ -186,8 +222,11 @@ class HostSnapshots:
         Returns None if the snapshot has been freed: the receiver then gets a later one.
         """
         copy = self._delta(action.snapshot, action.base)
-        if copy is not None:
+        if copy is not None and not has_references(copy.head.note):
             return copies.encode_copy(copy, action.commit_point)
+        found = None if copy is None else self._slots.find(*action.snapshot[:3])
+        if copy is not None and found is not None and (references := references_of(self._slots, found)):
+            return copies.encode_copy(copy, action.commit_point, tuple([one.digest for one in references]))
         if not self._slots.admits(self._generation):
             raise EpochAborted
         return None
@@ -229,6 +268,14 @@ class HostSnapshots:
             what = f"the copy of snapshot {snapshot.boundary} of task {snapshot.task} was not stored"
             raise self._refused(stored, what)
         return True
+
+    def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
+        """Return the pieces of shared state that the host has of a boundary."""
+        return self._packs.index.at(boundary)
+
+    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
+        """Store pieces that have arrived. Raises EpochAborted if the generation is over."""
+        self._packs.add(boundary, self._generation, list(map(as_piece, pieces)))
 
     def mark_over(self, generation: Generation, status: int) -> None:
         """Record that the job is over."""

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import pickle
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
+from itertools import accumulate
 from types import FrameType, GeneratorType
 
 import numpy as np
@@ -25,10 +26,11 @@ from taskgraph.state.kinds import kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed
+from taskgraph.state.shared import in_memory_of
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
-from taskgraph.state.walk import Unkeepable
+from taskgraph.state.walk import Rules, Unkeepable, walk
 from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework, SavedObjects
+from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, SavedObjects
 from taskgraph.tasks.task import Task
 
 _OFFSET = struct.Struct("<Q")
@@ -58,6 +60,20 @@ class _ObjectState(LoopState):
         slots = [Slot(name, value) for name, value in self._objects.items()]
         without_task = Shortcuts(summary=lambda value: 0 if value is self._task else None)
         return entries_of(slots, self._all_paths(), digests=digests, shortcuts=without_task)
+
+    def shared_among(self, large: Sequence[Large], names: Set[str]) -> list[int]:
+        """Return the indices of the large values that belong to the objects with these names.
+
+        A copy that an adapter has made does not show where it comes from, so it counts as theirs.
+        """
+        if not (others := self._objects.keys() - names):
+            return list(range(len(large)))
+        not_theirs = self._among(large, others) - self._among(large, names)
+        return [at for at in range(len(large)) if at not in not_theirs]
+
+    def _among(self, large: Sequence[Large], names: Set[str]) -> set[int]:
+        reached = walk({name: self._objects[name] for name in names}, Rules(refuses=False), self._leave_out)
+        return set(in_memory_of((value for _, value, _ in reached), large))
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place."""
@@ -111,6 +127,7 @@ class ProtectedObjects(SavedObjects):
 
     def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
         self._task, self._task_id = task, framework.task_id
+        self._shared_names = framework.shared & objects.keys()
         load_adapters()
         with self._explained():
             self.roots = roots_of(objects)
@@ -151,7 +168,13 @@ class ProtectedObjects(SavedObjects):
         """Return the state of the objects."""
         self.check_names()
         with self._explained():
-            return _joined(self._state.take())
+            state = self._state.take()
+        parts = [*map(_bytes_of, state.large), state.pickled]
+        if self._shared_names:
+            starts = [0, *accumulate(map(len, parts))]
+            shared = (range(*starts[at : at + 2]) for at in self._state.shared_among(state.large, self._shared_names))
+            self.shared = [one for one in shared if len(one) >= SHORTEST_PIECE]
+        return _joined(parts)
 
     def load(self, data: bytes) -> None:
         """Restore the objects in place, and their names, which an interrupted epoch may have changed."""
@@ -188,13 +211,12 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         yield value
 
 
-def _joined(state: Packed) -> bytes:
-    """Return the large values, the pickle, and a table of their lengths, followed by the offset of that table.
+def _joined(parts: Sequence[bytes | memoryview]) -> bytes:
+    """Join the large values and the pickle with a table of their lengths, followed by the offset of that table.
 
     The pickle's length varies, so it comes after the large values. They then stay in their blocks of the snapshot, of
     which only the changed ones are stored and sent.
     """
-    parts = [*map(_bytes_of, state.large), state.pickled]
     lengths = [len(part) for part in parts]
     return b"".join([*parts, pickle.dumps(lengths), _OFFSET.pack(sum(lengths))])
 

@@ -213,6 +213,11 @@ class Member:
         """The newest boundary that this rank knows to be safe."""
         return self._progress.safe
 
+    @property
+    def saved(self) -> Epoch:
+        """The newest boundary that this rank has saved if that was due, and the others too unless they lack a slot."""
+        return min(self._progress.committed, self.boundary - self._snapshots.are_pending)
+
     # ---- from one generation to the next ----
 
     def interrupted(self) -> None:
@@ -713,6 +718,11 @@ class FastMember(Member):
     def safe(self) -> Epoch:
         """The newest boundary that this rank knows to be safe."""
         return super().safe if self.fast_commit is None else self.fast_commit.safe
+
+    @property
+    def saved(self) -> Epoch:
+        """The newest boundary that this rank has saved if that was due, and the others too unless they lack a slot."""
+        return super().saved if self.fast_commit is None else self.fast_commit.committed
 
     @property
     def is_behind(self) -> bool:

@@ -65,6 +65,8 @@ class Topic(IntEnum):
     """To the parent: all ranks of a subtree have reached that boundary."""
     HALT_CONFIRMED = 17
     """To the children: no rank has gone past that boundary."""
+    WANT_PIECES = 19
+    """From a backup: its host lacks pieces of shared state that a copy refers to (`shared_pieces.PieceList`)."""
     RESULTS = 20
     """What tasks have returned from ``exit``, or the main rank's request for that (`engine.worker.results`)."""
     WARNING = 21

@@ -24,6 +24,8 @@ class Summary:
         Whether it has returned, and could go on with more steps of its last loop.
     table, parts
         The number of the part with the table, or None; and those of the parts that the table refers to.
+    shared_bytes
+        How much of the state is expected to be the same in all tasks.
     origin
         What the run was started from (`taskgraph.resume.provenance`).
     """
@@ -34,6 +36,7 @@ class Summary:
     can_go_on: bool = False
     table: int | None = None
     parts: tuple[int, ...] = ()
+    shared_bytes: int = 0
     origin: Mapping[str, Any] = field(default_factory=dict)
 
     def encode(self) -> bytes:

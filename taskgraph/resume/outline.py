@@ -99,7 +99,7 @@ def read_outline(store: CheckpointStore, manifest: Manifest, task: TaskId) -> Ta
 
 def _without_values(state: TaskState) -> TaskState:
     def bare(mark: Any) -> Any:
-        return mark and mark._replace(state=mark.state._replace(large=()))
+        return mark and mark._replace(state=mark.state._replace(large=(), shared=()))
 
     return state._replace(
         marks=tuple(map(bare, state.marks)),

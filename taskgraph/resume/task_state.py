@@ -108,6 +108,17 @@ class TaskState(NamedTuple):
         """The size of the states of its loops."""
         return sum(mark.state.nbytes for mark in (*self.marks, self.next_step) if mark is not None)
 
+    @property
+    def shared_bytes(self) -> int:
+        """How much of that is expected to be the same in all tasks."""
+        return sum(mark.state.shared_bytes for mark in (*self.marks, self.next_step) if mark is not None)
+
+    def shared_among(self, parts: Sequence[Large]) -> list[int]:
+        """Return the positions of the shared values in the parts that `to_snapshot` has made of this state."""
+        marks = (mark for one in (self, self.at_end) if one is not None for mark in (*one.marks, one.next_step))
+        shared = {id(mark.state.large[at]) for mark in marks if mark is not None for at in mark.state.shared}
+        return [at for at, part in enumerate(parts) if id(part) in shared] if shared else []
+
     def for_new_rank(self) -> TaskState:
         """Return this for a rank that the job did not have. The files and the directories are those of another."""
 
@@ -143,6 +154,7 @@ def to_snapshot(state: TaskState, places: Places) -> list[Large]:
         can_go_on=state.has_returned and in_loop.origin.get("in_flight_at_end") is not None,
         table=numbers[id(values.table)] if named else None,
         parts=tuple(numbers[id(one)] for one in named[1:]),
+        shared_bytes=in_loop.shared_bytes,
         origin={**in_loop.origin, "written": state.origin.get("written", []), "time": state.time},
     )
     return [summary.encode(), *parts]

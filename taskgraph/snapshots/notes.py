@@ -12,6 +12,9 @@ from taskgraph.snapshots.slots import SlotDir
 END_BITS = 10
 """The lowest bits of a snapshot's note hold the requested exit status plus 1, or 0 if no task requested the end."""
 
+REFERENCES = 1 << END_BITS - 1
+"""No status needs the highest of these bits. It says that the snapshot refers to pieces of shared state."""
+
 
 def note(committed_called: Epoch, exit_status: int) -> int:
     """Return the note of a snapshot: how far ``committed`` had been called, and the exit status requested."""
@@ -25,7 +28,12 @@ def committed_called_of(noted: int) -> Epoch:
 
 def exit_status_of(noted: int) -> int:
     """Return the exit status that the task requested, or `NO_END`."""
-    return (noted & (1 << END_BITS) - 1) - 1
+    return (noted & REFERENCES - 1) - 1
+
+
+def has_references(noted: int) -> bool:
+    """Return True if the last part of the snapshot refers to pieces (`taskgraph.snapshots.pieces`)."""
+    return noted >= 0 and bool(noted & REFERENCES)
 
 
 def read_inventory(slots: SlotDir) -> tuple[SnapshotRange, ...]:

@@ -29,7 +29,7 @@ from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.unprotected import Unprotected
 from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.context import Context, EndMaker
-from taskgraph.tasks.framework import Framework, Saved, SavedObjects, Stored
+from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored
 from taskgraph.tasks.in_flight import InFlight
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.on_commit import CommitCalls
@@ -205,6 +205,30 @@ class Replica:
                 self.saved_bytes[name] = len(data)
         more = self.framework.parts
         return [*parts, self.in_flight.save(self.calls.save()), *([] if more is None else more.save())]
+
+    @property
+    def shared_arrays(self) -> dict[int, int]:
+        """The size of each array that is a piece of shared state, by its position in `arrays`."""
+        names = [name for name, value in self.state.items() if isinstance(value, np.ndarray)]
+        sizes = {at: self.arrays[at].nbytes for at, name in enumerate(names) if name in self.framework.shared}
+        return {at: size for at, size in sizes.items() if size >= SHORTEST_PIECE}
+
+    def shared_among(self, parts: Sequence[Any]) -> dict[int, Sequence[range]]:
+        """Return the ranges of bytes that are pieces of shared state, by position in what `parts` has just returned."""
+        whole: list[int] = []
+        shared: dict[int, Sequence[range]] = {}
+        if self.framework.shared:
+            whole += self.shared_arrays
+            named = [(name, value) for name, value in self.state.items() if isinstance(value, Saved)]
+            for at, (name, saved) in enumerate(named, len(self.arrays)):
+                if saved.objects is not None and saved.objects.shared:
+                    shared[at] = saved.objects.shared
+                elif saved.objects is None and name in self.framework.shared:
+                    whole.append(at)
+        if self.framework.parts is not None:
+            whole += [len(self.state) + 1 + at for at in self.framework.parts.shared()]
+        sizes = {at: len(parts[at]) if isinstance(parts[at], bytes | bytearray) else parts[at].nbytes for at in whole}
+        return shared | {at: [range(size)] for at, size in sizes.items() if size >= SHORTEST_PIECE}
 
     def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
         """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""

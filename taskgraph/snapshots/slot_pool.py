@@ -58,12 +58,13 @@ class OwnSlot:
 
     def show(self, arrays: Sequence[NDArray[Any] | DeviceMemory], memories: Iterable[memoryview]) -> list[NDArray[Any]]:
         """Return arrays of the same forms as some contiguous ones, each at the start of a piece of this slot."""
-        shown = [_like(array, memory) for array, memory in zip(arrays, memories, strict=True)]
+        shown = [shaped_like(array, memory) for array, memory in zip(arrays, memories, strict=True)]
         self.readers = list(map(weakref.ref, shown))
         return shown
 
 
-def _like(array: NDArray[Any] | DeviceMemory, memory: memoryview) -> NDArray[Any]:
+def shaped_like(array: NDArray[Any] | DeviceMemory, memory: memoryview) -> NDArray[Any]:
+    """Return an array of the same form as a contiguous one, at the start of some memory."""
     if isinstance(array, DeviceMemory):
         return np.ndarray(array.nbytes, np.uint8, memory)
     return np.ndarray(array.shape, array.dtype, memory, order="C" if array.flags.c_contiguous else "F")

@@ -36,11 +36,43 @@ def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: in
     Other tasks may be reading theirs already, so the most memory that any of them has found counts.
     """
     used = _used(directory)
-    memory = max(_share(directory, "found", task, used + available_memory()))
-    memory -= sum(_share(directory, "unmade", task, unmade))
+    memory = _memory_to_resume(directory, task, used, unmade)
     claims = _share(directory, "claim", task, 2 * nbytes)
     if lack := _lack(directory, sum(claims), used, memory):
         raise _refusal(task, nbytes, 2, claims, lack)
+
+
+def _memory_to_resume(directory: Path, who: TaskId | str, used: int, unmade: int) -> int:
+    memory = max(_share(directory, "found", who, used + available_memory()))
+    return memory - sum(_share(directory, "unmade", who, unmade))
+
+
+def claim_shared_space(directory: Path, nbytes: int, copies: int) -> None:
+    """Do the same as `claim_space` for the state that all tasks share. It counts once."""
+    used = _used(directory)
+    _claim_shared(directory, nbytes, copies, used, used + available_memory())
+
+
+def claim_shared_space_to_resume(directory: Path, task: TaskId, nbytes: int) -> None:
+    """Do the same as `claim_space_to_resume` for shared state. Each task reads it into its own memory first."""
+    used = _used(directory)
+    _claim_shared(directory, nbytes, 2, used, _memory_to_resume(directory, f"shared-{task}", used, nbytes))
+
+
+def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: int) -> None:
+    claims = _share(directory, "claim", "shared", nbytes * copies)
+    if lack := _lack(directory, sum(claims), used, memory):
+        others = f", and {size(sum(claims))} with the rest of their state" * (len(claims) > 1)
+        raise UsageError(
+            f"the state that all tasks share has {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
+            f"snapshots of it{others}, but {lack}"
+        )
+
+
+def check_shared_space(directory: Path, nbytes: int) -> None:
+    """Raise `UsageError` unless a slot for shared state fits."""
+    if lack := _lack(directory, nbytes, 0, available_memory()):
+        raise UsageError(f"each of the two or three snapshots of shared state needs {size(nbytes)}, but {lack}")
 
 
 def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
@@ -57,7 +89,7 @@ def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: st
     )
 
 
-def _share(directory: Path, name: str, task: TaskId, number: int) -> list[int]:
+def _share(directory: Path, name: str, task: TaskId | str, number: int) -> list[int]:
     """Give the other tasks of the host a number. Return those of all that have done so."""
     write_atomically(directory / f"{name}-{task}", str(number))
     return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sized
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from typing import Any, Protocol
 
 from taskgraph._native.committer import Committer
@@ -12,8 +12,10 @@ from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.protocol.shared_pieces import Digest
 from taskgraph.snapshots.copies import ArrivedCopy
 from taskgraph.snapshots.notes import END_BITS
+from taskgraph.snapshots.pieces import StoredPiece
 from taskgraph.snapshots.replicas import Replica, Replicas
 from taskgraph.system.transport import Transport
 
@@ -89,6 +91,12 @@ class SnapshotStore(Protocol):
     def store(self, copy: ArrivedCopy) -> bool:
         """Write a copy that has arrived into a slot of this rank. Return False if it could not be completed."""
 
+    def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
+        """Return the pieces of shared state that the host has of a boundary."""
+
+    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
+        """Store pieces that have arrived. Raises EpochAborted if the generation is over."""
+
     def mark_over(self, generation: Generation, status: int) -> None:
         """Record that the job is over."""
 
@@ -154,6 +162,14 @@ class NoSnapshots:
     def store(self, copy: ArrivedCopy) -> bool:
         """Never called: no copies are sent."""
         raise AssertionError(copy)
+
+    def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
+        """Return nothing."""
+        return {}
+
+    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
+        """Never called: no copies are sent."""
+        raise AssertionError(boundary)
 
     def mark_over(self, generation: Generation, status: int) -> None:
         """Do nothing."""

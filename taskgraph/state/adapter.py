@@ -51,6 +51,8 @@ class Adapter(NamedTuple):
         For a tensor or a table: return a checksum of its data, and the number of its bytes.
     growth
         Returns how many bytes one gains in the next step, such as a new optimizer.
+    shared
+        Returns the objects that are the same in all tasks because of one, given it and all objects of the state.
     arrays
         For a tensor: returns copies of its numbers.
     source
@@ -77,6 +79,7 @@ class Adapter(NamedTuple):
     digest: Callable[[Any], int] | None = None
     size: Callable[[Any], int] | None = None
     growth: Callable[[Any], int] | None = None
+    shared: Callable[[Any, Iterable[object]], Iterable[object]] | None = None
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
     source: Callable[[Any], types.FunctionType | None] | None = None
     lacks_position: Callable[[Any], str | None] | None = None

@@ -67,6 +67,7 @@ def declare(
     state_dict: Callable[[Any], Mapping[str, object]] | None = None,
     numbers: Numbers | None = None,
     growth: Callable[[Any], int] | None = None,
+    shared: Callable[[Any, Iterable[object]], Iterable[object]] | None = None,
     steps_only: bool = False,
 ) -> None:
     """Say what is special about objects that need no ``save=`` and ``restore=``.
@@ -108,6 +109,11 @@ def declare(
         How to read the data of a tensor or a table.
     growth
         ``growth(obj)`` returns how many bytes it gains in the next step, as a new optimizer does.
+    shared
+        ``shared(obj, objects)`` returns the arrays and tensors that all ranks have the same values in because of this
+        object, such as the parameters of a replicated model, and the objects whose `growth` is of that kind. `objects`
+        are all that the loop has begun with. Under `taskgraph.steps` a host stores these once, and they are not sent
+        to backups. Digests decide, so a difference only costs time.
     steps_only
         `taskgraph.run` does without this declaration.
 
@@ -143,6 +149,7 @@ def declare(
         size=numbers.nbytes if numbers else None,
         arrays=numbers.arrays if numbers else None,
         growth=growth,
+        shared=shared,
         lacks_position=lacks_position,
         is_whole=whole,
         by_attributes=by_attributes,

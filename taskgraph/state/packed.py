@@ -17,6 +17,8 @@ from taskgraph.tasks.framework import Stored
 
 Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
 
+_Copy: TypeAlias = Callable[[list[Any]], list[NDArray[Any]] | None]
+
 LARGE = 4096
 """From this number of bytes on, a value is stored apart from the pickle."""
 
@@ -32,22 +34,42 @@ class Packed(NamedTuple):
         These values. They are not copied: the arrays are those of the program.
     table
         What other programs can read of the value (`taskgraph.state.table`), or nothing.
+    shared
+        The indices of the large values that are expected to be the same in all tasks.
     """
 
     pickled: bytes = b""
     large: tuple[Large, ...] = ()
     table: bytes = b""
+    shared: tuple[int, ...] = ()
 
     @property
     def nbytes(self) -> int:
         """The size of the pickle and of the large values."""
-        return len(self.pickled) + sum(len(one) if isinstance(one, bytes) else one.nbytes for one in self.large)
+        return len(self.pickled) + sum(map(_size, self.large))
 
-    def frozen(self, copy: Callable[[list[Any]], list[NDArray[Any]] | None] | None = None) -> Packed:
-        """Return a copy that stays the same when the program changes its arrays. `copy` may copy all of them."""
-        arrays = [one for one in self.large if not isinstance(one, bytes)]
-        copies = iter((copy and copy(arrays)) or [one.copy(order="K") for one in arrays])
-        return self._replace(large=tuple(one if isinstance(one, bytes) else next(copies) for one in self.large))
+    @property
+    def shared_bytes(self) -> int:
+        """The size of the shared values."""
+        return sum(_size(self.large[at]) for at in self.shared)
+
+    def frozen(self, copy: _Copy | None = None, copy_shared: _Copy | None = None) -> Packed:
+        """Return a copy that stays the same when the program changes its arrays.
+
+        `copy_shared` may copy all of the shared ones, and `copy` all others.
+        """
+        large, shared = list(self.large), frozenset(self.shared if copy_shared else ())
+        for is_shared, function in (False, copy), (True, copy_shared):
+            arrays = {at: one for at, one in enumerate(large) if not isinstance(one, bytes)}
+            arrays = {at: one for at, one in arrays.items() if (at in shared) == is_shared}
+            copies = function([*arrays.values()]) if function and arrays else None
+            for at, one in zip(arrays, copies or [one.copy(order="K") for one in arrays.values()], strict=True):
+                large[at] = one
+        return self._replace(large=tuple(large))
+
+
+def _size(value: Large) -> int:
+    return len(value) if isinstance(value, bytes) else value.nbytes
 
 
 class ArrayContent(NamedTuple):

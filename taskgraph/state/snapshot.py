@@ -52,6 +52,7 @@ from taskgraph.state.pickling import (
     may_fail_to_load,
 )
 from taskgraph.state.register import look_at_names
+from taskgraph.state.shared import in_memory_of
 from taskgraph.state.table import with_table
 from taskgraph.state.views import base_of, shift
 from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
@@ -112,10 +113,14 @@ class SavedState(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """How many bytes the first step adds to a snapshot: at least, and if it changes all arrays that it could."""
+    """How many bytes the first step adds to a snapshot: at least, and if it changes all arrays that it could.
+
+    `shared` is the part of `certain` that is the same in all tasks.
+    """
 
     certain: int
     possible: int
+    shared: int = 0
 
 
 class LoopState:
@@ -164,6 +169,7 @@ class LoopState:
         self._found = self._find(variables | random_state.of_thread())
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
+        self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
         self._paths = {id(value): path for path, value in self.known().items()}
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
@@ -296,7 +302,14 @@ class LoopState:
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
         self._look_at_weak((contents, variables, outside, names, hooks))
-        return with_table(state, self._readable(variables, outside)) if is_readable else state
+        state = with_table(state, self._readable(variables, outside)) if is_readable else state
+        return state._replace(shared=in_memory_of(self._shared(), state.large)) if self._sharing else state
+
+    def _shared(self) -> Iterator[object]:
+        """Yield the objects that adapters expect to be the same in all tasks."""
+        for value in self._sharing:
+            if (shared := adapter_of(type(value)).shared) is not None:
+                yield from shared(value, [one for one, _ in self._found.values()])
 
     def _results(self) -> list[Result]:
         """Return what cached functions have returned, and would return otherwise after a restart.
@@ -357,9 +370,9 @@ class LoopState:
         possible = sum(array.nbytes for array in unchanged.values())
         arrays = written_in_each_step(self._frames[0]) if possible > LARGE_STATE else ()
         written = {id(array if (base := base_of(array)) is None else base) for array in arrays}
-        adapters = ((adapter_of(type(value)).growth, value) for value, _ in self._found.values())
-        new = sum(growth(value) for growth, value in adapters if growth is not None)
-        return Growth(new + sum(unchanged[one].nbytes for one in written & unchanged.keys()), new + possible)
+        new = _growth_of(value for value, _ in self._found.values())
+        certain = new + sum(unchanged[one].nbytes for one in written & unchanged.keys())
+        return Growth(certain, new + possible, _growth_of({id(one): one for one in self._shared()}.values()))
 
     def _is_same(self, path: str, value: Any) -> bool:
         """Return whether an array need not be stored. Once it has changed, it is stored for good."""
@@ -531,6 +544,11 @@ def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Seque
         for name in deleted:
             names.pop(name, None)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
+
+
+def _growth_of(values: Iterable[object]) -> int:
+    adapters = ((adapter_of(type(value)).growth, value) for value in values)
+    return sum(growth(value) for growth, value in adapters if growth is not None)
 
 
 def _may_stay(value: Any) -> bool:

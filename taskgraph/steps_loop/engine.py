@@ -19,7 +19,7 @@ from taskgraph.ids import Epoch
 from taskgraph.record.activity import counts_as
 from taskgraph.state.packed import Large
 from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework, SavedParts, SnapshotMemory, Stored
+from taskgraph.tasks.framework import Framework, SavedParts, SharedSnapshotMemory, SnapshotMemory, Stored
 from taskgraph.tasks.task import Task
 
 T = TypeVar("T")
@@ -43,8 +43,8 @@ class Engine(Task):
     ----------
     start
         Runs the job, and returns its status.
-    save, load
-        Return and take the parts of a snapshot, as in `SavedParts`.
+    save, load, shared
+        Return and take the parts of a snapshot, and return which of them are shared, as in `SavedParts`.
 
     Attributes
     ----------
@@ -61,8 +61,11 @@ class Engine(Task):
         start: Callable[[], int],
         save: Callable[[], list[Large]],
         load: Callable[[Sequence[Stored], bool], None],
+        shared: Callable[[], list[int]] = list,
     ) -> None:
-        self._parts = SavedParts(save, load, lambda nbytes: self.memory.claim_to_resume(nbytes, has_variables=True))
+        self._parts = SavedParts(
+            save, load, lambda nbytes: self.memory.claim_to_resume(nbytes, has_variables=True), shared
+        )
         self._program, self._thread = getcurrent(), threading.get_ident()
         self._start, self._own = start, greenlet(self._run)
 
@@ -79,6 +82,11 @@ class Engine(Task):
     def memory(self) -> SnapshotMemory:
         """The memory for the snapshots of this rank."""
         return self._parts.memory
+
+    @property
+    def shared_memory(self) -> SharedSnapshotMemory | None:
+        """The memory for the state that all ranks share; None in a job of one process."""
+        return self._parts.shared_memory
 
     @property
     def has_hosts(self) -> bool:

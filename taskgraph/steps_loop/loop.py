@@ -269,9 +269,10 @@ class Loop:
             iterator = self._items.as_state()
             self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
             self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
-            nbytes = self._take().state.nbytes  # what cannot be kept is refused before the first step
+            nbytes, shared = _sizes(self._take().state)  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
-                session.claim(nbytes + self._state.growth().certain)
+                growth = self._state.growth()
+                session.claim(nbytes + growth.certain, shared + growth.shared)
             batching = None if session.job.config.checkpoint is None else self._items.batching()
             self._start = Start.of((), self._state)._replace(batching=batching and tuple(batching)).encode()
             for gap in self._state.gaps():
@@ -513,6 +514,10 @@ class Loop:
     def copy(self) -> int:
         """Copy the state, and return its size in bytes."""
         return self._take().frozen().state.nbytes
+
+
+def _sizes(state: Packed) -> tuple[int, int]:
+    return state.nbytes, state.shared_bytes
 
 
 def _is_timer(path: str, entries: Mapping[str, Entry]) -> bool:

@@ -140,7 +140,7 @@ class Session:
         self.refusal: UsageError | None = None
         self.stale: list[str] = []
         self.watched = WatchedProgram()
-        self._engine = _Watched(job.start, self._save, self._load)
+        self._engine = _Watched(job.start, self._save, self._load, lambda: self._shared_parts)
         self._engine.session = self
         self.meetings = Meetings(self._engine)
         self.verdict = Protection(self.meetings, is_strict=bool(job.config.strict))
@@ -159,6 +159,7 @@ class Session:
         self._state = TaskState((None, None, None))
         self._at_end: TaskState | None = None
         self._places = Places()
+        self._shared_parts: list[int] = []
         self._positions: dict[Epoch, tuple[int, str]] = {}
         self.last = Count()
         self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
@@ -202,15 +203,17 @@ class Session:
         if config.check_plan is not None:
             self._checked = CheckedRank(config.check_plan, self._engine, self.meetings)
 
-    def claim(self, nbytes: int) -> None:
-        """End the job unless this host has room for the snapshots of a state of this size."""
-        hosts = len(set(self._engine.ctx.messenger.hosts))
+    def claim(self, nbytes: int, shared: int) -> None:
+        """End the job unless this host has room for the snapshots of a state, of whose bytes so many are shared."""
+        engine, config, hosts = self._engine, self.job.config, len(set(self._engine.ctx.messenger.hosts))
         with self._in_engine():
-            self._engine.call(partial(large_state.claim, self._engine.memory, nbytes, self.job.config, hosts))
+            engine.call(partial(large_state.claim, engine.memory, nbytes - shared, config, hosts))
+            engine.call(partial(large_state.claim_shared, engine.shared_memory, shared, config, hosts))
 
     def frozen_at_end(self, mark: Mark, *, is_saved: bool) -> Mark:
         """Return a copy of the mark of an outermost loop that has ended."""
-        return mark._replace(state=large_state.frozen_at_end(mark.state, self._engine.memory, is_saved=is_saved))
+        memory, shared = self._engine.memory, self._engine.shared_memory
+        return mark._replace(state=large_state.frozen_at_end(mark.state, memory, shared, is_saved=is_saved))
 
     def meet_at_start(self, place: str, nbytes: int) -> float:
         """Wait for all ranks at the start of a loop. Return the size of the largest of their states."""
@@ -236,7 +239,7 @@ class Session:
         `is_last` says that an outermost loop has made all its steps.
         """
         pays = self.job.config.check is None and time.monotonic() - self._boundary_at >= self._due_s
-        pays = pays and not self._engine.memory.is_coming
+        pays = pays and not any(one and one.is_coming for one in (self._engine.memory, self._engine.shared_memory))
         is_needed = needs_boundary or self._engine.ctx.messenger.needs_boundary() or self._wants_checkpoint
         handlers = self.handlers
         if self._checkpoints is not None:
@@ -340,7 +343,9 @@ class Session:
         return saved
 
     def _is_ready(self, state: TaskState) -> bool:
-        return self._engine.call(lambda: large_state.is_ready(self._engine.memory, state.nbytes))
+        engine, shared = self._engine, state.shared_bytes
+        has_own = engine.call(lambda: large_state.is_ready(engine.memory, state.nbytes - shared))
+        return large_state.is_ready(engine.shared_memory, shared) and has_own
 
     def _note_cost(self, cost_s: float, *, is_warm: bool) -> None:
         now = time.monotonic()
@@ -582,7 +587,9 @@ class Session:
         )
 
     def _save(self) -> list[Large]:
-        return to_snapshot(self._state, self._places)
+        parts = to_snapshot(self._state, self._places)
+        self._shared_parts = self._state.shared_among(parts)
+        return parts
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
         manifest = self._of_other_ranks if from_file else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
@@ -26,9 +26,20 @@ _Object = TypeVar("_Object")
 LARGE_STATE = 16 << 20
 """A loop whose state has more bytes asks its `SnapshotMemory` before each boundary."""
 
+SHORTEST_PIECE = 4096
+"""Shared state with fewer bytes is saved for each task, since that costs less than to look for it."""
+
 
 class SavedObjects(ABC):
-    """All objects that a task protects. `taskgraph.graph.objects` implements this."""
+    """All objects that a task protects. `taskgraph.graph.objects` implements this.
+
+    Attributes
+    ----------
+    shared
+        The ranges of what `save` has returned last that are expected to be the same in all tasks, ascending.
+    """
+
+    shared: Sequence[range] = ()
 
     @property
     @abstractmethod
@@ -103,6 +114,26 @@ class _NoSnapshots:
     saved = copy
 
 
+class SharedSnapshotMemory(Protocol):
+    """The same as `SnapshotMemory` for the state that all tasks share, of which the host keeps one copy."""
+
+    @property
+    def is_coming(self) -> bool:
+        """Whether the memory that `is_ready` has asked for is still on its way."""
+
+    def claim(self, nbytes: int, copies: int) -> None:
+        """Make sure that the host has room for so many copies of this size, beside the snapshots of its tasks."""
+
+    def claim_to_resume(self, nbytes: int) -> None:
+        """Make sure that the host has room to resume from so many bytes."""
+
+    def is_ready(self, nbytes: int) -> bool:
+        """Return True if a copy of this size would find its memory. If not, begin to get that."""
+
+    def copy(self, arrays: Sequence[NDArray[Any]], *, is_saved: bool) -> list[NDArray[Any]] | None:
+        """Return copies of contiguous arrays, or None. `is_saved`: they have not changed since the last snapshot."""
+
+
 @dataclass(slots=True)
 class SavedParts:
     """Protected state that consists of any number of buffers: functions that return them, and that restore the state.
@@ -111,13 +142,17 @@ class SavedParts:
     returned at the same position before, and only the blocks that differ are stored and sent.
 
     The second argument of `load` is True if they come from a checkpoint, which an earlier version of the program may
-    have written. Before these are read, `expect` gets their size. The engine sets `memory`.
+    have written. Before these are read, `expect` gets their size, apart from the shared ones. `shared` returns the
+    positions of those buffers of the last `save` that are expected to be the same in all tasks. The engine sets
+    `memory`, and `shared_memory` unless the job has one process.
     """
 
     save: Callable[[], Sequence[NDArray[Any] | bytes | DeviceMemory]]
     load: Callable[[Sequence[Stored], bool], None]
     expect: Callable[[int], None] = lambda nbytes: None
+    shared: Callable[[], Collection[int]] = tuple
     memory: SnapshotMemory = field(default_factory=_NoSnapshots)
+    shared_memory: SharedSnapshotMemory | None = None
 
 
 class Framework:
@@ -142,6 +177,7 @@ class Framework:
         self._state: dict[str, NDArray[Any] | Saved] = {}
         self._given: dict[str, ArrayLike] = {}
         self._objects: dict[str, object] = {}
+        self.shared: set[str] = set()  # the names that were protected with ``shared=True``
         self.parts: SavedParts | None = None  # for programs that run a loop
         self.outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # what `Task.ctx` is then
 
@@ -151,13 +187,17 @@ class Framework:
         return logging.getLogger(f"taskgraph.task.{self.task_id}")
 
     @overload
-    def protect(self, name: str, array: NDArray[Any] | np.generic | complex) -> NDArray[Any]: ...
+    def protect(
+        self, name: str, array: NDArray[Any] | np.generic | complex, *, shared: bool = False
+    ) -> NDArray[Any]: ...
     @overload
-    def protect(self, name: str, array: _Object, *, copy: Literal[False]) -> _Object: ...
+    def protect(self, name: str, array: _Object, *, copy: Literal[False], shared: bool = False) -> _Object: ...
     @overload
-    def protect(self, name: str, array: object) -> Any: ...
+    def protect(self, name: str, array: object, *, shared: bool = False) -> Any: ...
     @overload
-    def protect(self, name: str, *, save: Callable[[], bytes], load: Callable[[bytes], None]) -> None: ...
+    def protect(
+        self, name: str, *, save: Callable[[], bytes], load: Callable[[bytes], None], shared: bool = False
+    ) -> None: ...
 
     def protect(
         self,
@@ -167,6 +207,7 @@ class Framework:
         copy: bool = True,
         save: Callable[[], bytes] | None = None,
         load: Callable[[bytes], None] | None = None,
+        shared: bool = False,
     ) -> Any:
         """Protect state against failures. Call it in `init`.
 
@@ -185,6 +226,10 @@ class Framework:
         save, load
             Instead of `array`: `save()` returns the state as bytes at a boundary, `load(bytes)` restores it. Both may
             use only protected state and what `init` has set.
+        shared
+            True: all tasks have the same values in this state between two epochs, as in the model of data-parallel
+            training. A host then stores it once, and it is not sent to backups. Each task still has its own copy to
+            compute with. Digests decide for each array, so a difference is no error: that array is stored and sent.
 
         Returns
         -------
@@ -198,6 +243,10 @@ class Framework:
             job when `init` has returned.
         """
         self._check_name(name)
+        if not isinstance(shared, bool | np.bool_):
+            raise UsageError(f"protect({name!r}) was given shared={shared!r:.60}: give True or False")
+        if shared:
+            self.shared.add(name)
         if array is None:
             if not callable(save) or not callable(load):
                 raise UsageError(f"protect({name!r}) needs an array, or both save= and load=")

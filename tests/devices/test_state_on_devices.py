@@ -150,3 +150,28 @@ def test_arrays_of_jax_keep_their_sharding(tmp_path):
     """
     env = {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_force_host_platform_device_count=4"}
     survives(tmp_path, source, "step 3", env=env, checkpoint="saved")
+
+
+@pytest.mark.soak
+def test_state_on_a_device_that_an_adapter_calls_shared_is_stored_once_and_comes_back(tmp_path, env):
+    source = """
+        import glob, torch, gpu
+
+        class Replica(torch.nn.Linear):
+            pass
+
+        tg.adapters.declare(lambda cls: cls is Replica, by_attributes=True, shared=lambda one, _: one.parameters())
+        torch.manual_seed(0)
+        model = Replica(1024, 1024, device=gpu.OWN)
+        for step in tg.steps(6):
+            model.weight.data.mul_(1.5)
+            model.bias.data.add_(comm.rank)
+            if step == 3:
+                die_once()
+        files = glob.glob(os.environ["TASKGRAPH_DIRECTORY"] + "/**/slots-*", recursive=True)
+        assert sum(512 * os.stat(file).st_blocks for file in files) < 3.5 * model.weight.nbytes
+        say(model.weight.sum().item(), comm.gather(model.bias.sum().item()))
+        torch.distributed.destroy_process_group()
+    """
+    (tmp_path / "memory").mkdir()
+    survives(tmp_path, source, "step 3", flags=["--torch"], env=env, directory=tmp_path / "memory")

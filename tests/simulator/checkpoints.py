@@ -65,7 +65,8 @@ class Checkpoints:
         if not rank.runs or self._wanted.get(rank.number) != name:
             return
         root = self._world.ranks[self._decision(name).live[0]]
-        if slot is None or not slot.whole or self._world.rng.random() < 0.02:  # too late, or the store is full
+        is_too_late = slot is None or not slot.whole or not rank.host.has_pieces_of(slot)
+        if is_too_late or self._world.rng.random() < 0.02:  # or the store is full
             self._world.stats["checkpoints failed"] += 1
             self._world.after(self._world.delay(2), self._ask, root, name)
             return

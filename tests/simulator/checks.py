@@ -8,6 +8,8 @@
 5. A job makes progress, or ends with a valid reason.
 6. A move undoes no committed epoch, and without a death it repeats no call of ``exit``.
    No rank runs further ahead than the lookahead, and nothing beyond the earliest ``shutdown`` counts.
+7. A boundary is safe only if each host of a task has had its snapshot, with all pieces of shared state. A host
+   publishes no snapshot without them.
 """
 
 from __future__ import annotations
@@ -307,7 +309,8 @@ class Checks:
     def completed(self, rank: Rank, slot: Slot) -> None:
         """Check a snapshot that has become complete."""
         snapshot = slot.id
-        self._completed[snapshot.task, snapshot.boundary].add((rank.host.name, snapshot.generation))
+        if rank.host.has_pieces_of(slot):
+            self._completed[snapshot.task, snapshot.boundary].add((rank.host.name, snapshot.generation))
         self._wrote[snapshot[:3]] = slot.value
         whole = [
             other
@@ -317,6 +320,12 @@ class Checks:
         # A checkpoint may need one more, or have needed it until just now.
         if len(whole) > 3 + bool(self._plan.checkpoint_every):
             self.bad("a host keeps more than three snapshots", f"{[s.id for s in whole]} on {rank.host.name}")
+
+    def published(self, host: Host) -> None:
+        """Check the snapshots that a host publishes."""
+        for slot in host.whole():
+            if not host.has_pieces_of(slot):
+                self.bad("a host publishes a snapshot without its pieces", f"{slot.id} on {host.name}")
 
     def recorded(self, rank: Rank, point: CommitPoint) -> None:
         """Check a commit that a rank acts on."""
@@ -331,9 +340,17 @@ class Checks:
             generations = [w for _, w in self._completed[task, point.safe] if self._is_true(point.safe, w)]
             if not generations:
                 self.bad("a boundary is safe although a task has no snapshot of it", f"{point.safe}, task {task}")
+            if self._plan.differing is not None:
+                self._check_backups(task, point)
             value = self._wrote[task, point.safe, max(generations)]
             if self._kept.setdefault((task, point.safe), value) != value:
                 self.bad("a committed state has changed", f"task {task}, boundary {point.safe}")
+
+    def _check_backups(self, task: int, point: CommitPoint) -> None:
+        decision = self.decisions[point.generation]
+        have = {host for host, written in self._completed[task, point.safe] if self._is_true(point.safe, written)}
+        if point.safe > decision.boundary and (lacking := decision.hosts_of(task) - have):
+            self.bad("a boundary is safe although a backup lacks it", f"{point.safe}, task {task}, on {lacking}")
 
     def called(self, rank: Rank, task: int, start: int, stop: int) -> None:
         """Check calls of ``committed``."""

@@ -20,6 +20,7 @@ from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, Topic, fate
+from taskgraph.protocol.shared_pieces import WaitingCopies
 from taskgraph.protocol.snapshot_plan import Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
@@ -85,15 +86,18 @@ class MainThreads:
                 rank.offered = None
                 self._adopt(rank, *offered)
             elif rank.abort > member.generation and member.phase not in (RankPhase.AWAY, RankPhase.LEFT):
-                self._interrupt(rank)
+                self.interrupt(rank)
             elif rank.actions:
                 self._do(rank, rank.actions.popleft())
             elif rank.inbox:
                 self._handle(rank, rank.inbox.popleft())
+            elif world.pieces.review(rank):
+                continue
             elif member.phase is not RankPhase.RUNNING or not self._advance(rank):
                 return
 
-    def _interrupt(self, rank: Rank) -> None:
+    def interrupt(self, rank: Rank) -> None:
+        """Let a rank leave its generation."""
         rank.actions.clear()
         rank.member.interrupted()
 
@@ -101,6 +105,7 @@ class MainThreads:
         world = self._world
         rank.actions.clear()
         rank.values.clear()
+        rank.waiting = WaitingCopies()
         rank.sent = False
         rank.run += 1
         world.checks.adopted(rank, decision)
@@ -118,7 +123,7 @@ class MainThreads:
         world.log("rank %d adopts generation %d at boundary %d", rank.number, decision.generation, decision.boundary)
         world.happens(Moment.ADOPT, rank)
 
-    def _later(self, rank: Rank, duration: float, what: Callable[[Rank], None]) -> None:
+    def later(self, rank: Rank, duration: float, what: Callable[[Rank], None]) -> None:
         """Keep the main thread busy for some time, then call `what`, unless the rank has entered another generation."""
         world = self._world
         rank.busy = True
@@ -142,7 +147,7 @@ class MainThreads:
 
     def _do(self, rank: Rank, action: messages.RankAction) -> None:
         if rank.member.phase is not RankPhase.LEFT and not self._may_act(rank):
-            self._interrupt(rank)
+            self.interrupt(rank)
             return
         _DO[type(action)](self, rank, action)
 
@@ -150,6 +155,7 @@ class MainThreads:
         self.send(rank, action.to, "control", (action.topic, action.data))
 
     def _purge(self, rank: Rank, action: messages.Purge) -> None:
+        self._world.pieces.purge(rank.host, action.history)
         for key, slot in list(rank.host.slots.items()):
             if slot.whole and not in_current_history(slot.id.boundary, slot.id.generation, action.history):
                 del rank.host.slots[key]
@@ -160,7 +166,7 @@ class MainThreads:
         state = {}
         for snapshot in action.snapshots:
             slot = rank.host.slots.get(snapshot[:3])
-            if slot is None or not slot.whole:
+            if slot is None or not slot.whole or not rank.host.has_pieces_of(slot):
                 world.checks.bad("a published snapshot is gone", f"{snapshot} on rank {rank.number}")
             assert slot is not None
             state[snapshot.task], committed_called[snapshot.task] = slot.value, slot.committed_called
@@ -177,7 +183,7 @@ class MainThreads:
             rank.actions.extend(rank.member.restored(committed_called))
             world.happens(Moment.RESTORED, rank)
 
-        self._later(rank, world.delay(0.3), done)
+        self.later(rank, world.delay(0.3), done)
 
     def _snapshot(self, rank: Rank, action: messages.TakeSnapshot) -> None:
         slots = [
@@ -185,18 +191,24 @@ class MainThreads:
             for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True)
         ]
 
+        for slot in slots:
+            slot.pieces = self._world.pieces.of(slot.id.task, action.boundary, slot.value)
+
         def done(rank: Rank) -> None:
             rank.actions.extend(rank.member.snapshot_taken())
 
-        self._write(rank, slots, done)
-        self._world.happens(Moment.SNAPSHOT, rank)
+        def write(rank: Rank) -> None:
+            self._write(rank, slots, done)
+            self._world.happens(Moment.SNAPSHOT, rank)
+
+        self._world.pieces.add(rank, action.boundary, [piece for slot in slots for piece in slot.pieces], write)
 
     def _write(self, rank: Rank, slots: Iterable[Slot], then: Callable[[Rank], None]) -> None:
         """Write slots: incomplete at first, complete some time later, unless the floor has risen meanwhile."""
         host, generation = rank.host, rank.member.generation
         for slot in slots:
             self._world.checks.begun(host, slot)
-            host.slots[slot.id[:3]] = slot
+            host.slots[slot.id[:3]], slot.writer = slot, (rank.number, generation)
 
         def done(rank: Rank) -> None:
             if messages.may_act(generation, host.floor):
@@ -208,29 +220,40 @@ class MainThreads:
                 for slot in slots:
                     if host.slots.get(slot.id[:3]) is slot:
                         del host.slots[slot.id[:3]]
-                self._interrupt(rank)
+                self.interrupt(rank)
 
-        self._later(rank, self._world.delay(0.2), done)
+        self.later(rank, self._world.delay(0.2), done)
 
     def _replicate(self, rank: Rank, action: messages.Replicate) -> None:
         slot = rank.host.slots.get(action.snapshot[:3])
         if slot is None or not slot.whole:
             self._world.checks.bad("a snapshot to be copied is gone", f"{action.snapshot} on rank {rank.number}")
         assert slot is not None
-        body = (action.snapshot, action.base, action.commit_point, slot.value, slot.committed_called)
+        body = (action.snapshot, action.base, action.commit_point, slot.value, slot.committed_called, slot.pieces)
         self.send(rank, action.to, "copy", body)
 
     def _record(self, rank: Rank, action: messages.RecordCommit) -> None:
         host = rank.host
         host.commit_point = max(host.commit_point, action.commit_point)
         self._world.checks.recorded(rank, action.commit_point)
-        if action.commit_point.safe > host.freed_below or host.changed:
+        if self._world.schedule.differing is not None:
+            self._free_own(rank, action.commit_point.safe)
+        elif action.commit_point.safe > host.freed_below or host.changed:
             host.changed, host.freed_below = False, action.commit_point.safe
             for key, slot in list(host.slots.items()):
                 if slot.whole and slot.id.boundary < action.commit_point.safe and slot.id.boundary != host.held_back:
                     del host.slots[key]
         self._world.checkpoints.recorded(rank, action.commit_point.safe)
         self._world.happens(Moment.COMMIT, rank)
+
+    def _free_own(self, rank: Rank, safe: int) -> None:
+        """Free all pieces below the safe boundary, but no snapshot that another rank of the generation has written."""
+        host = rank.host
+        self._world.pieces.free_below(host, safe)
+        for slot in host.whole():
+            is_own = slot.writer[0] == rank.number or slot.writer[1] < rank.member.generation
+            if is_own and slot.id.boundary < safe and slot.id.boundary != host.held_back:
+                del host.slots[slot.id[:3]]
 
     def _committed(self, rank: Rank, action: messages.CallCommitted) -> None:
         self._world.checks.called(rank, action.task, action.start, action.stop)
@@ -245,7 +268,7 @@ class MainThreads:
 
     def _exit(self, rank: Rank, action: messages.CallExit) -> None:
         self._world.checks.exited(rank, action.tasks)
-        self._later(rank, self._world.delay(0.2), lambda rank: rank.actions.extend(rank.member.exited()))
+        self.later(rank, self._world.delay(0.2), lambda rank: rank.actions.extend(rank.member.exited()))
         self._world.happens(Moment.LAST, rank)
 
     def _mark_over(self, rank: Rank, action: messages.MarkOver) -> None:
@@ -345,8 +368,14 @@ class MainThreads:
         elif message.kind == "compose":
             assert rank.graphs is not None
             rank.graphs.receive(message.source, message.body)
-        elif message.kind == "copy":
+        elif message.kind == "copy" and (message.body[-1] or rank.waiting.copies):
+            rank.waiting.add(message.source, message.body[0], message.body[-1], message)
+        elif message.kind in ("copy", "copy with pieces"):
             self._copy(rank, message)
+        elif message.kind == "want pieces":
+            self._world.pieces.send(rank, message.source, message.body)
+        elif message.kind == "pieces":
+            self._world.pieces.store(rank, message.body)
         else:
             topic, data = message.body
             if topic is Topic.ACK and member.decision is not None and member.generation > 0:
@@ -364,11 +393,13 @@ class MainThreads:
         if sender.member.generation == message.generation:
             return value
         self._world.stats["garbage received"] += 1
-        return value._replace(value=hash((value.value, "garbage", self._world.now)), garbage=True)
+        garbage = hash((value.value, "garbage", self._world.now))
+        is_gathered = isinstance(value.value, tuple)
+        return value._replace(value=(garbage,) * len(value.value) if is_gathered else garbage, garbage=True)
 
     def _copy(self, rank: Rank, message: Message) -> None:
         """Process the copy of a snapshot, which may be sent as a change of an earlier one."""
-        slot, base, commit_point, value, committed_called = message.body
+        slot, base, commit_point, value, committed_called, pieces = message.body
         whole = [held.id for held in rank.host.whole()]
         rank.unusable = None
         if base is not None and self._world.rng.random() < 0.02:  # the base exists, but cannot be used
@@ -377,19 +408,19 @@ class MainThreads:
         self._world.happens(Moment.COPY, rank)
         for action in rank.member.copy_arrived(message.source, slot, base, commit_point, whole):
             if isinstance(action, messages.Store):
-                rank.actions.append(Arrived(action, value, committed_called))
+                rank.actions.append(Arrived(action, value, committed_called, pieces))
             else:
                 rank.actions.append(action)
 
     def _arrived(self, rank: Rank, action: Arrived) -> None:
-        store, value, committed_called = action
+        store, value, committed_called, pieces = action
         if store.base is not None and not self._has(rank, store.base):
             self._world.checks.bad("a change is stored without its base", str(store))
 
         def done(rank: Rank) -> None:
             rank.actions.extendleft(reversed(rank.member.stored(store.source, store.snapshot)))
 
-        self._write(rank, [Slot(store.snapshot, value, committed_called)], done)
+        self._write(rank, [Slot(store.snapshot, value, committed_called, pieces)], done)
 
     def _has(self, rank: Rank, snapshot: SnapshotId) -> bool:
         slot = rank.host.slots.get(snapshot[:3])
@@ -470,7 +501,7 @@ class MainThreads:
             rank.gil_until = world.now + duration
             assert rank.sidecar is not None
             world.sidecars.sleep(rank.sidecar, rank.gil_until)
-        self._later(rank, duration, lambda rank: self._computed(rank, mine, epoch))
+        self.later(rank, duration, lambda rank: self._computed(rank, mine, epoch))
 
     def _computed(self, rank: Rank, mine: tuple[int, ...], epoch: int) -> None:
         world = self._world
@@ -511,7 +542,7 @@ class MainThreads:
         error = TaskError("real" if real else "false")
         self._world.log("user code on rank %d raises a %s error", rank.number, error)
         if rank.stride.lookahead.puts_off(error, None):
-            self._interrupt(rank)
+            self.interrupt(rank)
         else:
             self._fail(rank, error)
 
@@ -522,7 +553,7 @@ class MainThreads:
         absent = etcd_keys.must_be_current(rank.number, rank.member.generation)
         write = etcd_keys.end_job(Ending(status=1, message=str(error)), absent)
         world.sidecars.transact(rank.sidecar, write)
-        self._interrupt(rank)
+        self.interrupt(rank)
 
 
 class Arrived(NamedTuple):
@@ -531,6 +562,7 @@ class Arrived(NamedTuple):
     store: messages.Store
     value: int
     committed_called: int
+    pieces: tuple[bytes, ...]
 
 
 _DO: dict[type, Any] = {

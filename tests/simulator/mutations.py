@@ -25,6 +25,7 @@ from taskgraph.protocol import (
     placement,
     replication,
     resume,
+    shared_pieces,
     snapshot_plan,
     strides,
 )
@@ -206,6 +207,20 @@ MUTATIONS = {
         "the job goes back if a rank has run past its end", {halting.has_overrun: lambda end, progress: False}, 6
     ),
     "may_move": Mutation("nothing moves where the job ends", {moves.may_move: lambda exit_status: True}, 164),
+    "has_pieces": Mutation(
+        "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9
+    ),
+    "is_next": Mutation(
+        "a copy does not overtake one that waits for pieces", {shared_pieces.is_next: lambda task, waiting: True}, 430
+    ),
+    "may_ask": Mutation(
+        "a backup asks for the pieces that its host lacks", {shared_pieces.may_ask: lambda boundary, saved: False}, 11
+    ),
+    "is_restorable": Mutation(
+        "a host publishes no snapshot whose pieces are gone",
+        {shared_pieces.is_restorable: lambda digests, held: True},
+        9,
+    ),
 }
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from taskgraph.engine.sidecar import job_end
 from taskgraph.ids import SidecarId
 from taskgraph.protocol.failover import Failover, Over
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, SnapshotId
 from taskgraph.protocol.member import Member
+from taskgraph.protocol.shared_pieces import WaitingCopies
 
 
 @dataclass(slots=True, eq=False)
@@ -20,7 +21,18 @@ class Slot:
     id: SnapshotId
     value: int
     committed_called: int
+    pieces: tuple[bytes, ...] = ()
     whole: bool = False
+    writer: tuple[int, int] | None = None
+    """The rank that has written it, and its generation."""
+
+
+class Pack(NamedTuple):
+    """Complete pieces of shared state in a host's shared memory."""
+
+    boundary: int
+    generation: int
+    pieces: frozenset[bytes]
 
 
 @dataclass(slots=True, eq=False)
@@ -41,9 +53,16 @@ class Host:
     entered: int = -1
     freed_below: int = -1
     held_back: int = -1
+    packs: list[Pack] = field(default_factory=list)
 
     def whole(self) -> list[Slot]:
         return [slot for slot in self.slots.values() if slot.whole]
+
+    def pieces_at(self, boundary: int) -> set[bytes]:
+        return {piece for pack in self.packs if pack.boundary == boundary for piece in pack.pieces}
+
+    def has_pieces_of(self, slot: Slot) -> bool:
+        return not slot.pieces or self.pieces_at(slot.id.boundary).issuperset(slot.pieces)
 
 
 @dataclass(slots=True, eq=False)
@@ -75,6 +94,7 @@ class Rank:
     stride: Any = None
     activity: int = 0
     unusable: SnapshotId | None = None
+    waiting: WaitingCopies[Any] = field(default_factory=WaitingCopies)
 
     @property
     def runs(self) -> bool:

@@ -49,6 +49,7 @@ class Moment(Enum):
     OVER = "over"
     CONCLUDE = "conclude"
     STATUS = "status"
+    PIECES = "write of shared pieces"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,8 @@ class Schedule:
     lookahead: int = 0
     unprotected_at: int = -1
     """From this boundary on, rank 1 asks for lockstep."""
+    differing: frozenset[int] | None = None
+    """The tasks whose shared state differs from that of the others at times. None: the job has no shared state."""
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -130,6 +133,7 @@ class Schedule:
             f"{', values travel by an allgather' if self.by_collective else ''}"
             f"{f', lookahead={self.lookahead}' if self.lookahead else ''}"
             f"{f', not protected from {self.unprotected_at}' if self.unprotected_at >= 0 else ''}"
+            f"{'' if self.differing is None else f', shared state that differs in tasks {sorted(self.differing)}'}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -144,7 +148,9 @@ _MOVING = (4, 6, 11, 19)
 """In the schedules whose seeds leave these remainders by 40, tasks move."""
 _AHEAD = (6, 12, 19, 24, 25, 28, 29, 36, 38)
 """In the schedules whose seeds leave these remainders by 40, the job has a lookahead."""
-_MOMENTS = [moment for moment in Moment if moment is not Moment.TIME]
+_SHARING = (6, 7, 9, 11, 12, 21, 23, 26, 27, 30)
+"""In the schedules whose seeds leave these remainders by 40, the tasks have shared state."""
+_MOMENTS = [moment for moment in Moment if moment not in (Moment.TIME, Moment.PIECES)]
 
 
 def schedule(seed: int) -> Schedule:
@@ -152,6 +158,7 @@ def schedule(seed: int) -> Schedule:
     plan = replace(_drawn(seed), deciders=1 if seed % 20 in (4, 6, 8, 9, 12) else DECIDERS)
     plan = _running_ahead(plan) if seed % 40 in _AHEAD else plan
     plan = _moving(plan) if seed % 40 in _MOVING else plan
+    plan = _sharing(plan) if seed % 40 in _SHARING else plan
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)
@@ -182,6 +189,15 @@ def _moving(plan: Schedule) -> Schedule:
     steps = [Moment.PUBLISH, Moment.DECIDE, Moment.DECIDED, Moment.ADOPT, Moment.RESTORED, Moment.REFILLED]
     within = [_fault(rng, plan, rng.choice(steps), rng.randint(1, 8), targeted=rng.random() < 0.5) for _ in range(2)]
     return replace(plan, faults=(*moves, *rng.choice([(), plan.faults, within[:1], within])))
+
+
+def _sharing(plan: Schedule) -> Schedule:
+    """Return a schedule with shared state, and with faults while its pieces are written."""
+    rng = random.Random(f"sharing {plan.seed}")
+    differing = frozenset(rng.sample(range(plan.tasks), rng.choice([0, 0, 1, plan.tasks])))
+    times = [rng.randint(1, plan.hosts * plan.epochs) for _ in range(rng.choice([0, 1, 1, 2]))]
+    faults = [_fault(rng, plan, Moment.PIECES, at, targeted=rng.random() < 0.2) for at in times]
+    return replace(plan, differing=differing, stateless=frozenset(), faults=(*plan.faults, *faults))
 
 
 def _drawn(seed: int) -> Schedule:

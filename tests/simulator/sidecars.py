@@ -129,6 +129,8 @@ class Sidecars:
     def _publish(self, sidecar: Sidecar, generation: int) -> None:
         if sidecar.runs:
             host = sidecar.host
+            self._world.pieces.free_unrestorable(host)
+            self._world.checks.published(host)
             found = tuple(SnapshotRange(range(slot.id.task, slot.id.task + 1), *slot.id[1:]) for slot in host.whole())
             state = HostState(found, host.commit_point, host.over, host.entered)
             self.obey(sidecar, sidecar.failover.publish(generation, state))

@@ -23,6 +23,7 @@ from tests.simulator.faults import LEASE, Faults
 from tests.simulator.main_thread import MainThreads
 from tests.simulator.moves import Moves
 from tests.simulator.parts import Host, Rank, Sidecar
+from tests.simulator.pieces import Pieces
 from tests.simulator.schedules import Moment, Schedule
 from tests.simulator.sidecars import MS, Sidecars
 
@@ -60,6 +61,7 @@ class World:
         self.faults = Faults(self)
         self.checkpoints = Checkpoints(self)
         self.moves = Moves(self)
+        self.pieces = Pieces(self)
         self.sidecars = Sidecars(self)
         self.main = MainThreads(self)
         self.decoded: dict[tuple[str, bytes], Any] = {}

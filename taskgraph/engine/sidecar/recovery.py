@@ -29,6 +29,7 @@ from taskgraph.protocol.moves import Move
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import read_inventory
+from taskgraph.snapshots.pieces import free_unrestorable
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.processes import clock_of_machine
 from taskgraph.system.rank_status import RankStatusTable
@@ -225,6 +226,7 @@ class Recovery:
                 case failover.FenceAndPublish(generation):
                     self._slots.raise_floor(generation)
                     trace.reached("recovery.floor")
+                    free_unrestorable(self._slots)
                     commit_point, over = self._commits.read()
                     entered = self._rank_status.newest_epoch()
                     state = HostState(read_inventory(self._slots), commit_point, over, entered)

@@ -31,6 +31,7 @@ from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
+from taskgraph.engine.worker.shared_copies import SharedCopies
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId
@@ -45,7 +46,7 @@ from taskgraph.protocol.messages import ALWAYS, Copy, Fate, RankActions, Topic, 
 from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.protocol.tree import tree_place
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
-from taskgraph.snapshots.copies import ArrivedCopy, decode_copy
+from taskgraph.snapshots.copies import ArrivedCopy, are_pieces, decode_copy
 from taskgraph.snapshots.replicas import JobDefinition, Replica, Replicas
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
@@ -174,6 +175,7 @@ class Worker:
         self._is_committing = False
         """While compiled code waits for a commit, a copy that only needs storing is stored on arrival."""
         self._arrived: ArrivedCopy | None = None
+        self._shared = SharedCopies(self._member, snapshots, self._transport)
         self._fast_commit: FastCommit | None = None
         self._seen_fast_commit: object = None
         """The state of the member's fast path when `_fast_commit` was chosen."""
@@ -342,6 +344,7 @@ class Worker:
             self._collectives.adopt(decision, self._composing.routes.to)
             self._delays.adopt(self._composing.routes.to)
         self._results.adopt(decision)
+        self._shared = SharedCopies(self._member, self._snapshots, self._transport)
         self._awaits_results = False
         if self._results.known:
             self._queue.append((self._pass_results_on, ()))
@@ -353,7 +356,7 @@ class Worker:
             while not actions:
                 if self._queue:
                     actions = self._next()
-                else:
+                elif not self._release_copies():
                     assert self._transport is not None  # a job of one rank never waits
                     began = time.monotonic()
                     self._transport.pump()
@@ -472,6 +475,7 @@ class Worker:
         self._handle_all()
         while not (self._member.may_finish and self._lookahead.may_finish):
             self._transport.pump()
+            self._handle_all()  # after a commit, copies may ask for their pieces
         self._is_computing = False
 
     def _wants_snapshot(self, boundary: Epoch) -> bool:
@@ -526,7 +530,7 @@ class Worker:
         if trace.hook is not None:
             trace.hook("epoch", epoch)
         self._is_computing = True
-        if self._queue:
+        if self._queue or self._shared.waiting.copies:
             self._handle_all()
         replicas = self._replicas
         is_audited = epoch >= replicas.next_audit
@@ -569,6 +573,7 @@ class Worker:
         while not self._control.begins(epoch, self._member.committed):
             if not self._transport.serve():
                 time.sleep(NAP_S)
+            self._handle_all()  # after a commit, copies may ask for their pieces
         self._is_computing = False
 
     # ---- actions ----
@@ -709,13 +714,23 @@ class Worker:
         if kind is Topic.TIMES:
             self._balancing.receive(epoch, data)
             return
+        if kind is Topic.WANT_PIECES:
+            self._handle(self._send_pieces, source, data)
+            return
         if kind is Topic.FENCED:
             self._control.fenced(source)
         self._handle(self._member.receive, source, kind, data)
 
     @counts_as("saving")
     def _on_copy(self, source: Rank, frames: list[Any]) -> None:
-        copies = unbundled(frames)
+        if are_pieces(frames):
+            self._handle(self._store_pieces, frames)
+        else:
+            self._on_copies(source, unbundled(frames))
+        if self._is_computing and self._shared.waiting.copies:
+            self._handle_all()
+
+    def _on_copies(self, source: Rank, copies: list[list[Any]]) -> None:
         if len(copies) > 1 and self._committer is not None:
             del copies[: self._committer.receive_copies(source, copies)]
         for copy in map(decode_copy, copies):
@@ -725,6 +740,29 @@ class Worker:
                 self._handle(self._copy, source, copy)
 
     def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        if not (copy.pieces or self._shared.waiting.copies):
+            return self._accept_copy(source, copy)
+        self._shared.waiting.add(source, copy.snapshot, copy.pieces, copy)
+        return ()
+
+    def _send_pieces(self, backup: Rank, request: bytes) -> RankActions:
+        assert self._transport is not None
+        if self._messenger.is_connected:  # as in `_empty_outbox`: a loop polls too rarely once its boundary is over
+            self._transport.streams_copies = False
+        self._shared.send(backup, request)
+        return ()
+
+    def _store_pieces(self, frames: list[Any]) -> RankActions:
+        self._shared.store(frames)
+        return ()
+
+    def _release_copies(self) -> bool:
+        """Queue the copies that need not wait for pieces any more, before later messages. Return True if any is."""
+        if self._shared.waiting.copies:
+            self._queue.extendleft((self._accept_copy, ready) for ready in reversed(self._shared.review()))
+        return bool(self._queue)
+
+    def _accept_copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
         self._arrived = copy
         return self._member.copy_arrived(
             source, copy.snapshot, copy.base, copy.commit_point, self._snapshots.held_of(copy.snapshot.task)
@@ -758,8 +796,8 @@ class Worker:
             self._queue.append((event, details))
 
     def _handle_all(self) -> None:
-        """Handle all queued messages."""
-        while self._queue:
+        """Handle all queued messages, and the copies that need not wait any more."""
+        while self._queue or self._release_copies():
             self._execute(self._next())
 
     def _next(self) -> RankActions:

@@ -11,6 +11,7 @@ from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.resume_after_relaunch import handovers
 from taskgraph.snapshots.notes import committed_called_of
 from taskgraph.snapshots.replicas import HandedOver
+from taskgraph.snapshots.shared_parts import contents_of
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.system.host_directory import HostDir
 
@@ -45,6 +46,7 @@ def hand_over(
 def _read(slots: SlotDir, decision: Decision, task: TaskId) -> HandedOver:
     for found in slots.inventory(task):
         counts = in_current_history(found.boundary, found.generation, decision.history)
-        if counts and found.boundary == decision.boundary and not isinstance(parts := slots.read(found, ()), Refusal):
+        contents = contents_of(slots, found) if counts and found.boundary == decision.boundary else Refusal.GONE
+        if not isinstance(contents, Refusal) and not isinstance(parts := contents.copies(slots), Refusal):
             return HandedOver(parts, committed_called_of(found.note))
     raise TaskgraphError(f"the snapshot of task {task} at boundary {decision.boundary} is gone from its host")

@@ -27,6 +27,7 @@ from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import read_inventory
+from taskgraph.snapshots.pieces import free_unrestorable
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.files import write_process
 from taskgraph.system.host_directory import HostDir, machine
@@ -218,6 +219,7 @@ def _read(
         return InheritedSnapshots((), commit_point)
     slots = SlotDir.open(directory.slots)
     slots.raise_floor(first_generation(attempt.number))
+    free_unrestorable(slots)
     held = slots.inventory()
     newest = max(held, key=lambda slot: slot.generation, default=None)
     history = () if newest is None else slots.history(newest.generation)

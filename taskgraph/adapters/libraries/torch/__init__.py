@@ -27,6 +27,7 @@ from taskgraph.adapters.libraries.torch.distributed import (
     Replicated,
     layout_of_replicated,
     reduce_distributed,
+    shared_by_replicated,
 )
 from taskgraph.adapters.libraries.torch.tensors import (
     Storages,
@@ -95,7 +96,11 @@ declare(lambda cls: cls is workers.Batches, kind=workers.BatchesKind(), reduce=w
 declare("torch.utils.data.dataloader._MultiProcessingDataLoaderIter", refuse=workers.refuse)
 
 declare(
-    "torch.nn.parallel.DistributedDataParallel", kind=Replicated(), state_dict=Replicated.named_state, steps_only=True
+    "torch.nn.parallel.DistributedDataParallel",
+    kind=Replicated(),
+    state_dict=Replicated.named_state,
+    shared=shared_by_replicated,
+    steps_only=True,
 )
 declare(
     "torch.distributed.fsdp.FSDPModule",

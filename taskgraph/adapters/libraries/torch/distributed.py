@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -36,6 +36,26 @@ def layout_of_replicated(model: Any) -> Iterator[tuple[object, Any]]:
     for name, buffer in model.module.named_buffers() if getattr(model, "broadcast_buffers", True) else ():
         if name not in model.parameters_to_ignore:
             yield buffer, "rank 0"
+
+
+def shared_by_replicated(model: Any, objects: Iterable[Any]) -> Iterator[object]:
+    """Yield what `DistributedDataParallel` keeps the same on all ranks: parameters, gradients, and their optimizers.
+
+    Buffers are left out, since those of batch normalization differ between two steps.
+    """
+    named = model.module.named_parameters()
+    parameters = {id(one): one for name, one in named if name not in model.parameters_to_ignore}
+    for parameter in parameters.values():
+        yield from (parameter, parameter.grad)
+    optimizers = [one for one in objects if issubclass(type(one), torch.optim.Optimizer)]
+    # A ZeroRedundancyOptimizer gives each rank an optimizer for a share of the parameters.
+    sharded = {id(vars(one).get("optim")) for one in optimizers if "_partition_parameters_cache" in vars(one)}
+    for optimizer in (one for one in optimizers if id(one) not in sharded):
+        if all(id(one) in parameters for group in vars(optimizer).get("param_groups", ()) for one in group["params"]):
+            yield optimizer
+        for parameter, state in vars(optimizer).get("state", {}).items():
+            if id(parameter) in parameters and isinstance(state, dict):
+                yield from state.values()
 
 
 class FullySharded(Kind):
