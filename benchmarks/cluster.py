@@ -10,6 +10,7 @@ latencies   `delay.c` holds each message back for 100 ms, and the time of an epo
 stragglers  The work is sleep, and some steps take much longer. The time of all steps, over that of mpi4py.
 exchange    CPU time in one process: an exchange in which no task sends anything, over channels between all pairs.
 link        Two ranks share the loopback device of a network namespace, limited to 100 Mb/s for each. Needs root.
+state       The counts of `cluster_state.py`.
 model       `cluster_model.py` replays the plans for 1,024 ranks. This is a model, and no measurement.
 """
 
@@ -25,6 +26,7 @@ import time
 from pathlib import Path
 
 import cluster_model
+import cluster_state
 import numpy as np
 from cluster_ranks import Run
 from launch import report
@@ -174,6 +176,13 @@ def time_link():
     return found | row("... the longest", with_backup.max(), without.max(), "none")
 
 
+def count_state():
+    counts = cluster_state.shared_model()
+    found = row("one model in 8 tasks on 2 hosts: copies in a host's memory", counts["copies_in_memory"])
+    found |= row("... copies that a host sends for a snapshot", counts["copies_sent"])
+    return found | row("pairs of hosts whose loss is fatal, in percent", 100 * cluster_state.fatal_pairs())
+
+
 def replay_model():
     found = {}
     for name in ("allreduce", "broadcast"):
@@ -188,6 +197,7 @@ PARTS = {
     "stragglers": time_stragglers,
     "exchange": time_exchange,
     "link": time_link,
+    "state": count_state,
     "model": replay_model,
 }
 

@@ -82,6 +82,14 @@ def test_the_earliest_mistake_ends_the_job_and_is_explained(mpirun, tmp_path, ca
 
 
 @pytest.mark.soak
+def test_a_death_after_the_last_epoch_is_said_to_be_at_the_end(mpirun, tmp_path):
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=0+ phase=commit.exiting"}
+    done = mpirun.run(RANDOM, ranks=2, args=["--seeds", 2], env=env, ulfm=True)
+    assert verdicts(done) == ["right"]
+    assert ("the end of the job is run again" in done.stderr, "times as long" in done.stderr) == (True, False), done
+
+
+@pytest.mark.soak
 def test_nothing_is_repeated_if_all_tasks_call_shutdown(mpirun, tmp_path):
     done = ahead(mpirun, tmp_path, "all shut down")
     assert (done.status, "repeats" in done.stderr, "results [21, 21]" in done.stdout) == (3, False, True), done

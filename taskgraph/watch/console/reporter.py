@@ -213,14 +213,22 @@ class Reporter:
                 self._print(notice(event.text))
             return
         warning = "" if outlives_ranks() else "; with these launcher flags the launcher may end the job now"
-        self._print(recovery(recovered, self.position(recovered.decision.boundary)) + warning)
-        if slower := slowdown(recovered, is_supervised=self._config.supervised is not None):
+        position = self._resume_position(recovered.decision)
+        self._print(recovery(recovered, position) + warning)
+        slower = slowdown(recovered, is_supervised=self._config.supervised is not None)
+        if slower and position.done != position.total:
             self._print(slower)
 
     def event_of(self, recovered: Recovered) -> Event | None:
         """Return a recovery or a move as the record has it. None: it has only prepared a move."""
         describe = move_event if recovered.decision.is_move else failure_event
-        return describe(recovered, self.position(recovered.decision.boundary), time.time())
+        return describe(recovered, self._resume_position(recovered.decision), time.time())
+
+    def _resume_position(self, decision: Decision) -> JobPosition:
+        """Return where a generation resumes. If a task has called ``shutdown``, only the decision knows the end."""
+        if self._step is None and decision.exit_status != NO_END:
+            return JobPosition("epoch", decision.boundary, decision.boundary)
+        return self.position(decision.boundary)
 
     def advise(self, text: str) -> None:
         """Print how the job could be faster, unless it shows no progress."""
