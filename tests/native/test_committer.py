@@ -487,7 +487,7 @@ def test_each_step_passes_the_point_that_is_named_for_it(path, monkeypatch):
 
 JOB = """
 import sys, numpy as np, taskgraph as tg
-from taskgraph.protocol.member import FastMember
+from taskgraph.protocol.fast_member import FastMember
 
 asked = []
 finished = FastMember.finished

@@ -15,8 +15,9 @@ from taskgraph.errors import GraphError
 from taskgraph.protocol import messages as do
 from taskgraph.protocol import tree
 from taskgraph.protocol.decision import initial_decision
+from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.inventory import NO_END
-from taskgraph.protocol.member import FastMember, Member, RankPhase
+from taskgraph.protocol.member import Member, RankPhase
 from taskgraph.protocol.messages import Copy, Topic
 from taskgraph.protocol.placement import assign
 from taskgraph.protocol.snapshot_plan import Vote

@@ -14,7 +14,7 @@ from taskgraph.ids import SidecarId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.failover import Failover
-from taskgraph.protocol.member import FastMember
+from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.placement import assign
 from tests.simulator.checkpoints import Checkpoints
 from tests.simulator.checks import Checks, Violation

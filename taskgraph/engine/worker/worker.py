@@ -39,9 +39,10 @@ from taskgraph.protocol import halting
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
-from taskgraph.protocol.member import FastMember, RankPhase
+from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Copy, Fate, RankActions, Topic, fate
 from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.protocol.tree import tree_place
