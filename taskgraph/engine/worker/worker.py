@@ -332,7 +332,7 @@ class Worker:
             self._until_first_commit.enter_context(without_full_collections())
         self._queue.clear()
         self._lookahead.adopt(decision)
-        self._passes_commits_on = decision.lookahead > 0 and bool(tree_place(decision.live, self._rank).children)
+        self._has_children = bool(tree_place(decision.live, self._rank).children)
         self._runner.close()
         self._runner.caller = None
         if self._transport is not None:
@@ -456,6 +456,7 @@ class Worker:
         if not self._control.begins(start, member.committed):
             self._wait_to_begin(start)
         idle = balance = 0
+        owes_commit = self._has_children
         for epoch in range(start, member.strides.after(start)):
             if lookahead.needs_each_epoch and not lookahead.before_epoch(epoch):
                 break
@@ -465,6 +466,8 @@ class Worker:
             lookahead.reached = epoch + 1
             if lookahead.needs_each_epoch or replicas.asked != NO_END:
                 lookahead.after_epoch()
+            if owes_commit:
+                owes_commit = self._pass_commit_on()
         if self._queue or not (member.may_finish and lookahead.may_finish):
             self._wait_to_finish()
         return idle, balance % 2**64, lookahead.reached
@@ -552,11 +555,20 @@ class Worker:
             if trace.hook is not None:
                 trace.hook("send.pending", None)
             self._transport.finish_sends()
-            # Other ranks may wait for a commit that passes through this one, which may never have to wait itself.
-            while self._passes_commits_on and self._transport.poll():
-                pass
         self._is_computing = False
         return idle
+
+    def _pass_commit_on(self) -> bool:
+        """Handle the messages that have arrived. Return True if the stride before the running one is not committed yet.
+
+        Other ranks may wait for a commit that passes through this rank, which may never have to wait for a value.
+        """
+        assert self._transport is not None
+        self._is_computing = True
+        while self._transport.poll():
+            pass
+        self._is_computing = False
+        return not self._member.may_finish
 
     def _receive_acknowledgements(self) -> None:
         """Receive acknowledgements that arrived during the epoch, so that this rank's contribution includes them."""
