@@ -112,7 +112,7 @@ epochs, loader, outputs, tokenizer = 2, "abc", [], str.split
 BLOCK
 assert (epoch, i, batch) == (1, 2, "c")
 """,
-    "graphs.md: def set_epoch(self, ctx, epoch):": """
+    "graphs.md: def descend(self, ins, outs):": """
 loss = 0.5
 class Fragment(tg.Task):
     BLOCK
@@ -120,7 +120,6 @@ class Node(Fragment):
     def init(self, framework):
         self.w = framework.protect("w", np.ones(2))
     def set_epoch(self, ctx, epoch):
-        super().set_epoch(ctx, epoch)
         ctx.compose(self.descend)
 job = tg.Job("effects", num_tasks=1, epochs=3)
 job.set_task_builder(lambda task_id: Node())
@@ -296,7 +295,7 @@ def test_the_reference_has_each_name_with_its_parameters_and_members_without_sph
         if shown is None:
             source = inspect.getsource(public)
             members = set(re.findall(r"`(\w+)`", text)) - {"comm"}
-            assert not [one for one in members if not hasattr(public, one) and f"self.{one}" not in source], name
+            assert not [one for one in members if one not in dir(public) and f"self.{one}" not in source], name
             continue
         parameters = inspect.signature(public).parameters
         stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}

@@ -43,6 +43,7 @@ from taskgraph.checkpoints.blocks import (
 )
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.tasks.in_flight import without_calls
 from taskgraph.tasks.on_commit import CALLS
 
 _MAGIC = b"tgckpt3\n"
@@ -162,12 +163,13 @@ def parts_of_file(
         The parts that the task protects, and the content of the snapshot. It has the calls that wait for a commit after
         these parts, then the parts without a name. The file leaves out the calls if there are none.
     final
-        True if the job has ended in this state. Then all calls have been made.
+        True if the job has ended in this state. Then all calls have been made, but the values of channels with a delay,
+        which share their part, are still on their way in a longer run.
     """
     at = len(state)
-    has_calls = bool(len(contents[at])) and not final
-    calls, more = contents[at : at + has_calls], contents[at + 1 :]
-    return (*state, *[WAITING] * has_calls, *[LOOP] * len(more)), [*contents[:at], *calls, *more]
+    waiting = without_calls(contents[at]) if final else contents[at]
+    calls, more = [waiting] if len(waiting) else [], contents[at + 1 :]
+    return (*state, *[WAITING] * len(calls), *[LOOP] * len(more)), [*contents[:at], *calls, *more]
 
 
 def _describe(name: str, array: np.ndarray[Any, Any]) -> Part:

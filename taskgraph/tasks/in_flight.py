@@ -85,6 +85,15 @@ _MARK = b"in flight 1\n"
 """Begins a part that has such values. A pickle cannot begin so, and a part without any is that of older formats."""
 
 
+def without_calls(data: Any) -> bytes:
+    """Return what `InFlight.save` would have returned if no calls had waited. `data` is any buffer of bytes."""
+    view = memoryview(data)
+    if view[: len(_MARK)] != _MARK:
+        return b""
+    _, values = pickle.loads(view[len(_MARK) :])
+    return _MARK + pickle.dumps((b"", values), protocol=5)
+
+
 def _plain(channel: ChannelId | CollectiveId) -> tuple[Any, ...]:
     """Return a channel in terms of Python's own types, so that checkpoints do not name our classes."""
     assert isinstance(channel.tag, DelayedTag)

@@ -46,6 +46,15 @@ def test_a_stop_leaves_a_checkpoint_that_resumes_on_another_number_of_ranks(mpir
 
 
 @pytest.mark.soak
+def test_a_finished_job_goes_on_with_the_values_that_were_on_their_way(mpirun, tmp_path):
+    env = {"TASKGRAPH_CHECKPOINT": "saved"}
+    for ranks, epochs in ((3, 30), (2, 50)):
+        done = mpirun.run(RANDOM, ranks=ranks, args=["--seeds", 4, "--epochs", epochs], env=env, cwd=tmp_path)
+        assert verdicts(done) == ["right"]
+    assert "goes on at epoch" in done.stderr
+
+
+@pytest.mark.soak
 def test_tasks_move_while_ranks_run_ahead(mpirun):
     arguments = ["--seeds", 6, "--epochs", 300, "--slow-tasks", 0, 1, 2, "--sleep", 0.01]
     done = mpirun.run(RANDOM, ranks=2, args=arguments, env={"TASKGRAPH_BALANCE": "1"})

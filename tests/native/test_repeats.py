@@ -58,7 +58,7 @@ def shifting(task, num_tasks, epoch):
 
 def context(kind: type[Context], *, varies: bool = False) -> Context:
     """Return a context of task 1 of four, all on one rank."""
-    maker = ChannelEnds(EpochRunner(Codec()), None, None)
+    maker = ChannelEnds(EpochRunner(Codec()), None, None, None)
     ring = Static(TASKS, lambda task: [(task + 1) % TASKS])
     linkages = {"ring": ring, "shifting": shifting} if varies else {"ring": ring}
     return kind(ME, TASKS, linkages, 0, lambda status: None, maker, lambda *call: None)
