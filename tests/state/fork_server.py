@@ -118,11 +118,11 @@ def signal_after(boundaries: int) -> None:
 
     begins, passed = Alone.begins, []
 
-    def counted(self, epoch):
+    def counted(self, epoch, committed):
         if len(passed) == boundaries:
             signal.raise_signal(signal.SIGUSR1)
         passed.append(epoch)
-        return begins(self, epoch)
+        return begins(self, epoch, committed)
 
     stride.GROWTH, Alone.begins = 1, counted
     Alone.needs_boundary = lambda self: True
