@@ -208,7 +208,7 @@ class Mine(tg.Task):
     def exit(self):
         EXIT
 
-job = tg.Job("mine", num_tasks=2, epochs=8)
+job = tg.Job("mine", num_tasks=2, epochs=8, protect_every=1)
 job.set_task_builder(lambda task: Mine())
 sys.exit(job.start())
 """
