@@ -228,10 +228,15 @@ class JournalPlaces:
         for directory in (self.directory, home / "undone", home / "previous", home / ENDED):
             with suppress(OSError):
                 directory.rmdir()
-        with suppress(OSError):
-            if os.listdir(home) == [".gitignore"]:
-                (home / ".gitignore").unlink()
-            home.rmdir()
+        remove_if_empty(home)
+
+
+def remove_if_empty(home: Path) -> None:
+    """Remove the directory of all journals if nothing but its ``.gitignore`` is left."""
+    with suppress(OSError):
+        if os.listdir(home) == [".gitignore"]:
+            (home / ".gitignore").unlink()
+        home.rmdir()
 
 
 def starts_of_supervisor(directory: Path, supervisor_id: str) -> list[Path]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.outputs.journal import FileJournal
-from taskgraph.outputs.places import OUTER, directory_of_check
+from taskgraph.outputs.places import OUTER, directory_of_check, remove_if_empty
 from taskgraph.outputs.recorder import FileRecorder
 from taskgraph.outputs.report import listed, shown
 from taskgraph.outputs.scope import scope
@@ -57,6 +57,6 @@ def _undo(own: Path, jobs: Path) -> None:
     stashes = [FileJournal(one).stash.directory for one in jobs.glob("*")]
     for directory in (*stashes, jobs, own):
         shutil.rmtree(directory, ignore_errors=True)
-    for directory in (own.parent / "undone", own.parent):
-        with suppress(OSError):
-            directory.rmdir()
+    with suppress(OSError):
+        (own.parent / "undone").rmdir()
+    remove_if_empty(own.parent)
