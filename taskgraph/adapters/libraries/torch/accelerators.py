@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from importlib import import_module
 from typing import Any
 
@@ -65,6 +66,12 @@ def _tensor_of(state: bytes) -> Any:
     return torch.frombuffer(bytearray(state), dtype=torch.uint8)
 
 
+_READING = threading.RLock()
+"""PyTorch holds the mutex of its generator while it makes the tensor for the state. A garbage collection at that moment
+may pass the GIL to another thread, such as a rank of `taskgraph.testing.run`, which would keep it while it waits for
+the mutex. A thread that waits for this lock gives the GIL back."""
+
+
 class DefaultGenerators:
     """The generators of the CPU and of all devices, and the id of the next hook, by which a restart finds it."""
 
@@ -74,7 +81,8 @@ class DefaultGenerators:
 
     def take(self) -> Any:
         """Return the states. A program need not make its own device the current one, so all devices count."""
-        own = torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
+        with _READING:
+            own = torch.get_rng_state().numpy().tobytes(), torch.utils.hooks.RemovableHandle.next_id
         if not uses_devices() or not hasattr(devices := _devices(), "get_rng_state"):
             return own
         return *own, [devices.get_rng_state(index).numpy().tobytes() for index in range(devices.device_count())]
