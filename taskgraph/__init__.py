@@ -73,7 +73,8 @@ _LOADED_AT_ONCE = {
     "taskgraph.state.seeds": (),  # it notes the seeds that the script gives from now on
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.layouts": ("split",),
-    "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
+    "taskgraph.resume.clocks": (),  # it reads the clocks, to recognize the times that the script reads from now on
+    "taskgraph.outputs.at_import": (),  # it records what the script does to files from now on
     "taskgraph.graph.topology": ("topology",),
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
     "taskgraph.tasks.collective": ("CollectiveChannel",),
@@ -85,12 +86,13 @@ _LOADED_AT_ONCE = {
 """The public names of each module. These modules watch what a script does before its loop, so they cannot wait."""
 
 _LOADED_ON_USE = {
+    "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
     "taskgraph.run_loop.comm.communicator": ("Comm",),
     "taskgraph.run_loop.api": ("run",),
     "taskgraph.testing": ("testing",),
     "taskgraph.adapters": ("adapters",),
 }
-"""What a program with `steps` does not need. Each file costs time on each rank."""
+"""What only some kinds of program need. Each file costs time on each rank."""
 
 _MODULES = ("adapters", "testing", "topology")
 """The public names that stand for a whole module."""

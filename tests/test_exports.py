@@ -52,6 +52,18 @@ def test_every_public_name_is_there_and_says_what_it_is():
         assert getattr(taskgraph, name).__doc__, name
 
 
+def test_names_that_are_loaded_on_first_use_behave_like_the_others():
+    code = """
+import pickle, taskgraph
+assert set(taskgraph.__all__) <= set(dir(taskgraph))
+steps_loaded_by_pickle = pickle.loads(b"ctaskgraph.steps_loop.api\\nsteps\\n.")
+from taskgraph import *
+assert steps is steps_loaded_by_pickle and set(taskgraph.__all__) <= set(globals())
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+
+
 def test_the_version_is_the_installed_one():
     assert taskgraph.__version__ == metadata.version("taskgraph-mpi")
 

@@ -161,6 +161,24 @@ def test_a_program_with_steps_loads_nothing_of_run_or_of_testing():
     assert not re.findall(r"taskgraph\.(?:run_loop|testing)\b\S*", done.stdout)
 
 
+def test_a_graph_loads_nothing_of_the_loops_but_what_watches_a_script_from_the_import_on():
+    program = """
+import sys, taskgraph as tg
+class Idle(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: None)
+job = tg.Job("idle", num_tasks=1, epochs=2)
+job.set_task_builder(lambda task_id: Idle())
+job.start()
+print(*sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    loaded = set(done.stdout.split())
+    assert not re.findall(r"taskgraph\.(?:steps_loop|run_loop|testing)\b\S*", done.stdout)
+    assert {"taskgraph.outputs.at_import", "taskgraph.resume.clocks"} <= loaded
+    assert not loaded & {"taskgraph.outputs.files", "taskgraph.outputs.journal", "taskgraph.resume.task_state"}
+
+
 def test_no_two_classes_have_the_same_name():
     texts = (path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
     counts = Counter(name for text in texts for name in re.findall(r"^class ([A-Z]\w*)", text, re.MULTILINE))

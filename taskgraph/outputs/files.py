@@ -1,4 +1,4 @@
-"""The output files of this process, from the import of taskgraph to the end of its job."""
+"""The output files of this process, from its first loop to the end of its job."""
 
 from __future__ import annotations
 
@@ -9,36 +9,33 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from taskgraph.checkpoints.place import locate
-from taskgraph.config import Config, from_environment
+from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.notices import say
-from taskgraph.outputs import locks, reasons, run_twice, unseen, way_back
+from taskgraph.outputs import locks, reasons, unseen, way_back
 from taskgraph.outputs.compaction import condensed
 from taskgraph.outputs.held_files import HeldFiles, Positions
-from taskgraph.outputs.journal import HOME, Destination, FileJournal, born_of
+from taskgraph.outputs.journal import Destination, FileJournal
 from taskgraph.outputs.leader import JournalLeader
 from taskgraph.outputs.logs import ChangeLogs
-from taskgraph.outputs.outlook import Outlook, is_worker, outlook
 from taskgraph.outputs.ownership import Ownership
-from taskgraph.outputs.places import JournalPlaces
-from taskgraph.outputs.recorder import PAUSED, FileRecorder, is_child_of_rank
-from taskgraph.outputs.records import COMMIT, LOOP, START, Change, DamagedJournal, Progress, is_within
+from taskgraph.outputs.recorder import FileRecorder
+from taskgraph.outputs.records import COMMIT, HOME, LOOP, START, Change, DamagedJournal, Progress, born_of, is_within
 from taskgraph.outputs.relocation import Relocation
 from taskgraph.outputs.reopening import connect_restored
 from taskgraph.outputs.report import FileReport, listed, shown, tell_of_salvage
-from taskgraph.outputs.scope import scope
+from taskgraph.outputs.start import ProgramStart
 from taskgraph.outputs.syncing import Syncer
 from taskgraph.outputs.way_back import UndoOutcome
-from taskgraph.outputs.written_files import Contents, WrittenFiles
+from taskgraph.outputs.written_files import Contents
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import own_work
-from taskgraph.system.mpi_finalize import is_job_running
 from taskgraph.system.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]
@@ -92,96 +89,30 @@ class OutputFiles:
         The files that may differ from those of an undisturbed run.
     """
 
-    def __init__(self) -> None:
-        self.written, self._held = WrittenFiles(), HeldFiles(self._follows)
-        self._root = _working_directory()
+    def __init__(self, start: ProgramStart) -> None:
+        self._start = start
+        self.written, self._root, self._places = start.written, start.root, start.places
+        self._follows, self._is_named, self._unrecorded = start.follows, start.is_named, start.unrecorded
+        self._held = HeldFiles(self._follows)
         self.mark = OutputMark(self._root)
-        self._places = JournalPlaces(self._root, os.environ)
-        self._recorder: FileRecorder | None = None
-        self._why_not = ""
         self._config: Config | None = None
-        self._named: list[str] = []
         self._ours: set[str] = set()
         self._not_ours: set[str] = set()
         self._unkept: set[str] = set()
         self._launch = 0
         self._new_journal = ""
         self._is_first_rank = True
-        self._is_elected = self._is_deferred = self._has_asked = self._has_checkpoints_here = False
+        self._is_elected = self._has_asked = self._has_checkpoints_here = False
         self._leader: JournalLeader | None = None
         self._syncer: Syncer | None = None
         self.report = FileReport()
         self._spent_ns = self._of_children = 0
 
-    # ---- before the loop ----
-
-    def listen(self) -> None:
-        """Record the code before the loop. What it destroys is kept only if there is a run that it may resume."""
-        outputs, is_child = from_environment("outputs", os.environ), is_child_of_rank()
-        if outputs is False or self._places.directory.name.startswith("of-taskgraph"):
-            return
-        # A worker that `multiprocessing` spawns imports the script again. Its files are those of a child, unless it
-        # turns out to have a loop of its own.
-        self._is_deferred = is_child and is_worker() and not self._is_deferred
-        if self._is_deferred:
-            return
-        try:
-            self._recorder = FileRecorder(self._root)
-        except (OSError, AttributeError) as error:
-            self._why_not = f"the library that records changes to files cannot be loaded: {error}"
-            return
-        with suppress(UsageError):  # the job says so, if there is one
-            self._follow(outputs, [])
-            self._recorder.follow_children()
-            places, settings = self._places, self._recorder.settings
-            expected = Outlook.MAY_RESUME if places.directory.exists() else Outlook.STARTS
-            if not places.has_journals and places.is_writable and not is_worker():
-                expected = max(expected, outlook(os.environ, is_child=is_child))
-            if expected is Outlook.STARTS:
-                self._recorder.record_start(None)
-                return
-            places.begin_start()
-            settings.born_ns = places.oldest_birth()
-            if places.is_writable and not is_worker() and (expected is Outlook.RESUMES or places.is_relaunch()):
-                self._begin_relaunch()
-            self._recorder.record_start(places.start)
-
-    def _begin_relaunch(self) -> None:
-        """Note that the code on the way to the loop finds the work of the job."""
-        assert self._recorder is not None
-        self._recorder.settings.is_relaunch = True
-
-        def is_first(path: str) -> bool:
-            with self._unrecorded():
-                return self._follows(path) and self._places.is_first_at(path)
-
-        def made_by_job() -> set[str]:
-            with self._unrecorded(), suppress(OSError):
-                return self._places.made_by_job()
-            return set()
-
-        run_twice.allow_second_mkdir(is_first, made_by_job)
-
     @property
-    def is_relaunch(self) -> bool:
-        """Whether the program is on its way to a loop, and has come this way before."""
-        settings = None if self._recorder is None else self._recorder.settings
-        return settings is not None and settings.phase == ord(START) and bool(settings.is_relaunch)
+    def _recorder(self) -> FileRecorder | None:
+        return self._start.recorder
 
-    def _end_start(self) -> None:
-        """Stop recording the code before the loop."""
-        if self._recorder is not None:
-            if self.is_relaunch:
-                run_twice.end_second_mkdir()
-            self._recorder.stop()
-
-    def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Take in an audit event."""
-        self.written.hear(event, arguments)
-        if self._recorder is not None:
-            if self._config is None and is_job_running():  # that of `taskgraph.run`, or a graph
-                self._end_start()
-            self._recorder.hear(event, arguments)
+    # ---- before the loop ----
 
     def ask(self, config: Config, *, will_resume: bool) -> None:
         """Note that the program asks whether it resumes. If so, let it find its files as they were at a boundary."""
@@ -196,14 +127,13 @@ class OutputFiles:
 
     def configure(self, config: Config) -> None:
         """Take the options of the job that is about to start."""
-        if self._is_deferred:
-            self.listen()
+        self._start.take_job()
         self._config = config
         if self._recorder is not None and not (config.outputs and self._can_resume):
-            self._end_start()
+            self._start.end()
             if self._recorder.keeps_start and not (self._places.has_journals or self._recorder.settings.is_relaunch):
                 self._places.end_start()
-            self._recorder = None
+            self._start.recorder = None
         with self._unrecorded():
             self._configure(config)
 
@@ -212,20 +142,9 @@ class OutputFiles:
         if config.checkpoint is not None and (store := locate(config.checkpoint, os.environ)).is_local:
             own += [store.path, f"{store.path}/{config.name}"]
             self._has_checkpoints_here = is_within(store.path, self._root)
-        self._follow(config.outputs, list(filter(None, own)))
+        self._start.follow(config.outputs, list(filter(None, own)))
         if self._recorder is not None:
             self._places.name_job(config)
-
-    def _follow(self, outputs: object, own: list[str]) -> None:
-        self._named = [os.path.realpath(one) for one in outputs] if isinstance(outputs, tuple) else []
-        if self._recorder is not None:
-            self._recorder.follow(scope(self._root, self._named, own))
-
-    def _follows(self, path: str) -> bool:
-        return self._recorder is not None and self._recorder.follows(path)
-
-    def _is_named(self, path: str) -> bool:
-        return any(is_within(os.path.join(self._root, path), one) for one in self._named)
 
     def _is_ours(self, path: str) -> bool:
         is_made = path in self.written.emptied or (path in self.written.made and not self._follows(path))
@@ -242,7 +161,7 @@ class OutputFiles:
         """Begin a journal, unless the job resumes. All ranks call this."""
         self._is_first_rank, self._places.resumes = is_first_rank, resumes
         records, self._of_children = self._take_over(), unseen.work_of_children()
-        why_not = self._why_not or self._why_unseen
+        why_not = self._start.why_not or self._why_unseen
         own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
         if why_not and own == self._launch and self._can_resume:  # one rank speaks for all
@@ -268,7 +187,7 @@ class OutputFiles:
             self._recorder.settings.born_ns = time.time_ns()
             self._recorder.record_start(self._places.start)
         self._recorder.settings.step = 1
-        self._begin_relaunch()
+        self._start.begin_relaunch()
 
     @property
     def _why_unseen(self) -> str:
@@ -300,7 +219,7 @@ class OutputFiles:
                 self._keep_earlier_starts()
         meet("before the journal begins", 0)
         if self._recorder is not None:
-            self._end_start()
+            self._start.end()
             with self._unrecorded(), suppress(OSError):
                 self._places.clear(but=self.mark.journal)
                 if records:
@@ -368,12 +287,7 @@ class OutputFiles:
 
     @property
     def _journal(self) -> FileJournal:
-        return self._places.journal(self.mark.journal)
-
-    @contextmanager
-    def _unrecorded(self) -> Iterator[None]:
-        with own_work(), nullcontext() if self._recorder is None else self._recorder.phase(PAUSED):
-            yield
+        return FileJournal(self._places.directory / self.mark.journal)
 
     @contextmanager
     def committing(self, *, has_calls: bool) -> Iterator[None]:
@@ -582,7 +496,7 @@ class OutputFiles:
             if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
                 self._elect()
             meet("before the files go back", 0)
-            self._end_start()
+            self._start.end()
             outcome = self._undo(mark, is_edited=is_edited)
             meet("while the files go back", 0)
             outcome = outcome or way_back.published(self._journal, self._launch)
@@ -718,7 +632,7 @@ class OutputFiles:
                 self._held.disconnect()
             meet("when these files are closed", 0)
             if recorder is not None and saved is not None and name:
-                journal = self._places.journal(name)
+                journal = FileJournal(self._places.directory / name)
                 left = way_back.undo_refused(journal, self._places, self._is_named, self._launch, saved.stamp)
                 self.report.name(left, None)
             meet("when they have gone back", 0)
@@ -743,10 +657,6 @@ class OutputFiles:
 
     def leave_at_exit(self) -> None:
         """Do the same where no library sees the program close them."""
-        if self._recorder is not None and self._config is None and self._recorder.keeps_start:
-            with self._unrecorded(), suppress(OSError):  # the program has ended before its loop
-                if not (self._places.has_journals or ChangeLogs(self._places.start).spans()):
-                    self._places.end_start()
         if self._recorder is not None and self._config is not None:
             with self._unrecorded():
                 self._held.find(has_maps=False)
@@ -777,13 +687,6 @@ class OutputFiles:
                 self._recorder.stop()
                 self._places.clear()
             self._places.remove_empty()
-
-
-def _working_directory() -> str:
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return "/"
 
 
 def _start_of_process() -> int:

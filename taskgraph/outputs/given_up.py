@@ -6,9 +6,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from taskgraph.outputs.journal import HOME, FileJournal
+from taskgraph.outputs.journal import FileJournal
 from taskgraph.outputs.logs import ChangeLogs
 from taskgraph.outputs.places import PASSING, starts_of_supervisor
+from taskgraph.outputs.records import HOME
 from taskgraph.outputs.report import tell_of_salvage, tell_of_undo
 from taskgraph.system.listing import matching
 

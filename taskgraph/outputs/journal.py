@@ -28,13 +28,23 @@ from taskgraph.outputs.ownership import Ownership
 from taskgraph.outputs.plan import Surroundings, UndoPlan, plan_undo
 from taskgraph.outputs.previous_run import PreviousRun
 from taskgraph.outputs.put_back import TakenFiles
-from taskgraph.outputs.records import FACTS, LOOP, MAKES, START, WITH_COPY, Change, DamagedJournal, decode, encode
+from taskgraph.outputs.records import (
+    FACTS,
+    HOME,
+    LOOP,
+    MAKES,
+    START,
+    WITH_COPY,
+    Change,
+    DamagedJournal,
+    born_of,
+    decode,
+    encode,
+)
 from taskgraph.outputs.salvage import Salvage
 from taskgraph.outputs.stash import Stash
 from taskgraph.outputs.undo import StepRefused, Undoer
 
-HOME = ".taskgraph-outputs"
-"""The directory of all journals, within the working directory."""
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
 _TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved")
 
@@ -60,12 +70,6 @@ class Destination(NamedTuple):
     is_moved: bool = False
     names: tuple[str, ...] = ()
     is_edited: bool = False
-
-
-def born_of(name: str) -> int:
-    """Return when a job began, given the name of its journal, or 0 if that does not tell."""
-    _, *more = name.rpartition(".")[2].split("-")
-    return int(more[-1], 16) if more else 0
 
 
 class FileJournal:

@@ -17,11 +17,10 @@ import xxhash
 
 from taskgraph.config import Config, from_environment, variable_of
 from taskgraph.outputs.claims import ENDED, unneeded_words
-from taskgraph.outputs.journal import HOME, FileJournal, born_of
 from taskgraph.outputs.locks import is_locked
 from taskgraph.outputs.logs import ChangeLogs
 from taskgraph.outputs.outlook import is_worker
-from taskgraph.outputs.records import WITH_COPY
+from taskgraph.outputs.records import HOME, WITH_COPY, born_of
 from taskgraph.system.listing import matching
 from taskgraph.system.supervised import SupervisedAttempt
 
@@ -125,7 +124,7 @@ class JournalPlaces:
         """Return the paths that earlier launches of this job have made. There are none while one of them runs."""
         has_ended = self.resumes or (self._attempt is not None and self._attempt.number > 0)
         journals = self.journals() if self._job else self._unfinished()
-        known = (FileJournal(one).known_paths() for one in journals if has_ended or not is_locked(one / "lock"))
+        known = (_known_paths(one) for one in journals if has_ended or not is_locked(one / "lock"))
         return {os.path.join(self._root, path) for paths in known for path in paths}
 
     def is_first_at(self, path: str) -> bool:
@@ -163,10 +162,6 @@ class JournalPlaces:
                 self.start.mkdir(0o700, exist_ok=True)
                 (self.start / self._job).touch()
 
-    def journal(self, name: str) -> FileJournal:
-        """Return the journal that has a name."""
-        return FileJournal(self.directory / name)
-
     def new_name(self, launch: int, command: int, born: int) -> str:
         """Return the name for a journal of this job. One listing then tells a start what it has to know of all."""
         return f"{self._job}.{launch:x}-{command:x}-{born:x}"
@@ -200,7 +195,7 @@ class JournalPlaces:
     def _has_changed_only_ours(self, start: Path) -> bool:
         """Return whether a launch that ended before it had a name has changed our files, and destroyed no others."""
         records = ChangeLogs(start).read_start()
-        ours = {path for journal in self.journals() for path in FileJournal(journal).known_paths()}
+        ours = {path for journal in self.journals() for path in _known_paths(journal)}
         destroyed = {one.path for one in records if one.kind in WITH_COPY and one.other and one.size}
         if not all(path in ours or os.path.dirname(path) in ours for path in destroyed):
             return False
@@ -243,6 +238,12 @@ def starts_of_supervisor(directory: Path, supervisor_id: str) -> list[Path]:
     """Return the starts that one ``taskgraph run`` has left among the journals of a script, the first one first."""
     links = (one for one in matching(directory, f"start-*/{_LAUNCH}") if os.readlink(one).split()[0] == supervisor_id)
     return sorted((one.parent for one in links), key=_began)
+
+
+def _known_paths(journal: Path) -> set[str]:
+    from taskgraph.outputs.journal import FileJournal  # every program imports this module, and few need that one
+
+    return FileJournal(journal).known_paths()
 
 
 def _began(start: Path) -> int:

@@ -41,6 +41,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
+HOME = ".taskgraph-outputs"
+"""The directory of all journals, within the working directory."""
+
 START, LOOP, CHILD, COMMIT = "s", "l", "k", "c"
 """The phases: the code before the loop, all that follows it, its child processes, and `taskgraph.on_commit`."""
 
@@ -150,3 +153,9 @@ def rebased(path: str, old: str, new: str) -> str:
 def is_within(path: str, directory: str) -> bool:
     """Return whether a path is a directory, or lies below it."""
     return path == directory or path.startswith(f"{directory}/")
+
+
+def born_of(name: str) -> int:
+    """Return when a job began, given the name of its journal, or 0 if that does not tell."""
+    _, *more = name.rpartition(".")[2].split("-")
+    return int(more[-1], 16) if more else 0

@@ -7,8 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
-from taskgraph.outputs.journal import HOME
-from taskgraph.outputs.records import is_within
+from taskgraph.outputs.records import HOME, is_within
 
 _NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED = "-", "?", "+", "*", "!"
 """The signs of the rules. The last two also apply to children and to older files, and the last one to caches."""

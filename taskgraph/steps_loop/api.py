@@ -18,10 +18,10 @@ from taskgraph._native.aligned import align_arrays
 from taskgraph.checkpoints.relative_place import with_absolute_place
 from taskgraph.checkpoints.same_name import identity_of
 from taskgraph.errors import UsageError
+from taskgraph.outputs.at_import import program_start
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.rank.exit import note_exit_status
 from taskgraph.state.adapter import begin_steps, full_name, protector_of
-from taskgraph.state.audit import listeners
 from taskgraph.state.cpython.flow import name_of_loop, targets_of_loop
 from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.loop_frame import loop_frame
@@ -30,7 +30,6 @@ from taskgraph.state.register import Marker
 from taskgraph.state.zeros import Zeros
 from taskgraph.steps_loop.already_finished import end_program, finished_run
 from taskgraph.steps_loop.counters import STEP, Counter, counter_of
-from taskgraph.steps_loop.failure import explain_early_failure
 from taskgraph.steps_loop.items import Items, items_of
 from taskgraph.steps_loop.job import StepsJob, number_of_ranks, will_resume
 from taskgraph.steps_loop.loop import Loop
@@ -45,7 +44,7 @@ class _Process:
     """What this process has asked for. Its first loop starts the job."""
 
     def __init__(self) -> None:
-        self.files = OutputFiles()
+        self.files = OutputFiles(program_start)
         self.session: Session | None = None
         self.options: Mapping[str, Any] = {}
         self.asked: tuple[tuple[str | None, str], bool] | None = None
@@ -107,10 +106,7 @@ def _comparable(value: object) -> object:
 
 
 _process = _Process()
-_process.files.listen()
-listeners.append(_process.files.hear)
 atexit.register(_process.files.leave_at_exit)
-explain_early_failure(_process.files)
 atexit.register(_process.make_calls)
 
 

@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-import atexit
 import os
-import socket
 import sys
 import time
-from contextlib import suppress
-from functools import partial
 from typing import NoReturn
 
-from taskgraph._native.interpreter import exit_argument
 from taskgraph.config import Config, from_environment
-from taskgraph.engine.host.early_failures import leave_failure
-from taskgraph.errors import DeviceFailed, Interrupted, TaskgraphError, UsageError
-from taskgraph.notices import say
-from taskgraph.outputs.files import OutputFiles
+from taskgraph.errors import DeviceFailed, Interrupted, TaskgraphError
 from taskgraph.outputs.run_twice import why_not_twice
-from taskgraph.protocol.relaunch import HostFailure
 from taskgraph.state.adapter import Cause, at_first_loop, libraries, load_adapters
 from taskgraph.state.devices import fault_of
 from taskgraph.steps_loop.engine import Engine
@@ -54,43 +45,12 @@ def fail(engine: Engine, config: Config, status: int, *, is_repeated: bool) -> N
     raise ProgramFailed(why or f"the program has ended with {type(error).__name__}")
 
 
-def _attempt() -> SupervisedAttempt | None:
-    text = from_environment("supervised", os.environ)
-    return SupervisedAttempt.decode(text) if text else None
-
-
 def _note_devices() -> None:
     """Tell ``taskgraph run`` if this process computes on devices, so that it never lets ranks share them."""
     load_adapters()
-    if (attempt := _attempt()) is not None and any(uses() for uses in libraries.uses_devices):
+    attempt = SupervisedAttempt.of(from_environment("supervised", os.environ))
+    if attempt is not None and any(uses() for uses in libraries.uses_devices):
         attempt.uses_devices()
-
-
-def explain_early_failure(files: OutputFiles) -> None:
-    """Say what is known of an exception before the first loop, if the program ends with one."""
-    handler = partial(_note_early_failure, files)
-    atexit.register(handler)
-    at_first_loop.append(lambda: atexit.unregister(handler))
-
-
-def _note_early_failure(files: OutputFiles) -> None:
-    """Tell ``taskgraph run`` if this host may be to blame, or if another launch would fail in the same way."""
-    error, attempt = getattr(sys, "last_value", None), _attempt()
-    ending = error or (SystemExit(message) if isinstance(message := exit_argument(), str) else None)
-    if ending is None or (attempt is None and not files.is_relaunch):
-        return
-    with suppress(UsageError):
-        load_adapters()
-    fault, has_state = fault_of(error), attempt is not None and attempt.has_state
-    why = fault is None and (files.is_relaunch or has_state) and why_not_twice(ending, is_before_loop=True)
-    host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
-    if why and (attempt is None or not attempt.number):  # no supervisor thinks of another launch
-        say(why)
-    elif why and attempt is not None:
-        leave_failure(attempt.supervisor_id, HostFailure(host, why, False, time.time(), is_of_program=True))
-    elif error is not None and attempt is not None and (fault is Cause.DEVICE or (fault is None and has_state)):
-        failure = HostFailure(host, str(Interrupted(error)), fault is Cause.DEVICE, time.time())
-        leave_failure(attempt.supervisor_id, failure)
 
 
 at_first_loop.append(_note_devices)

@@ -16,7 +16,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.outputs import reasons
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
 from tests.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree
 from tests.scripts import LIMIT_S, run, start, write
 

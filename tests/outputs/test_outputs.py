@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.launch.preload import LIBRARY, preloading
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
 from taskgraph.outputs.trimming import LONGEST_S, pause_after
 from tests.scripts import LIMIT_S, run, start, write
 

@@ -12,7 +12,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.outputs import reasons
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
 from tests.outputs.test_file_laws import PRELOADED, is_named
 from tests.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree
 from tests.scripts import run, write

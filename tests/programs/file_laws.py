@@ -30,7 +30,8 @@ from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.outputs import leader, report, trimming
 from taskgraph.outputs.files import OutputFiles
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
+from taskgraph.outputs.start import ProgramStart
 from taskgraph.state import audit
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60
@@ -49,9 +50,10 @@ def begin(name, arguments, before_the_loop, *, resumes, attempt=0):
     sys.argv[1:] = arguments
     os.environ["TASKGRAPH_SUPERVISED"] = supervised = f"{attempt}{'+' * resumes}:{ord(name):013x}:/nowhere"
     os.environ.pop("TG_JOURNAL", None)  # the model has imported taskgraph too, but a life is not its child
-    files = OutputFiles()
-    files.listen()
-    audit.listeners[:] = [files.hear]
+    program = ProgramStart()
+    program.listen()
+    audit.listeners[:] = [program.hear]
+    files = OutputFiles(program)
     result = before_the_loop()
     files.configure(Config(name=name, num_tasks=1, supervised=supervised))
     files.begin_loop()

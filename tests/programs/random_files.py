@@ -19,7 +19,8 @@ from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.outputs import trimming
 from taskgraph.outputs.files import OutputFiles
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
+from taskgraph.outputs.start import ProgramStart
 from taskgraph.state import audit
 
 STEPS, KILLED = 30, 9
@@ -107,9 +108,10 @@ def live(seed, life, store):
             os._exit(KILLED)
 
     trace.hook = lambda point, subject: die(0.05)
-    files = OutputFiles()
-    files.listen()
-    audit.listeners[:] = [files.hear]
+    program = ProgramStart()
+    program.listen()
+    audit.listeners[:] = [program.hear]
+    files = OutputFiles(program)
     held = before_the_loop(seed)
     states = pickle.loads(store.read_bytes()) if store.exists() else []
     die(0.2 * bool(states))

@@ -22,7 +22,7 @@ from random_files import IS_PRELOADED, tree
 
 from taskgraph import trace
 from taskgraph.outputs import report, trimming
-from taskgraph.outputs.journal import HOME
+from taskgraph.outputs.records import HOME
 
 BETWEEN, STEPS, LIVES, WIDTH = 5, 12, 6, 32
 DIRECTORIES = "out", "out/deep", "frames"
