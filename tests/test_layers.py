@@ -190,8 +190,9 @@ def test_only_the_options_read_variables_of_taskgraph():
     assert not [path.name for path in PACKAGE.rglob("*.py") if reads.search(path.read_text(encoding="utf-8"))]
 
 
-def test_only_one_part_of_loop_reads_bytecode():
-    others = [path for path in files_of_loops() if path.parent.name != "cpython"]
+def test_only_one_folder_analyzes_bytecode():
+    others = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "cpython"]
+    others.remove(PACKAGE / "watch" / "frames.py")  # it only names the call that a rank is in
     assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
 
 

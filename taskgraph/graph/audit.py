@@ -17,6 +17,7 @@ import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.graph.carried import CarriedValues, Doubt
+from taskgraph.graph.first_epoch import FirstEpochCheck
 from taskgraph.graph.imports import around_imports
 from taskgraph.graph.init_comparison import InitComparison
 from taskgraph.graph.objects import ProtectedObjects, roots_of
@@ -88,6 +89,7 @@ class GraphAudit:
             with self._harmless():
                 generators = self._shared_generators()
         replica = make()
+        replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
             if self._inits is not None:
                 self._inits.built(replica)

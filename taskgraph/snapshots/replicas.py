@@ -26,7 +26,6 @@ from taskgraph.protocol.messages import Restore
 from taskgraph.protocol.placement import Placed
 from taskgraph.snapshots.hooks import Conclude, ProgramHooks
 from taskgraph.snapshots.protected_names import ProtectedNames
-from taskgraph.snapshots.unprotected import Unprotected
 from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored
@@ -132,8 +131,8 @@ class Replica:
         The size of each of the rest when it was last saved, by name.
     names
         The names by which the task refers to the arrays.
-    unprotected
-        Checks the task after the first epoch that this rank has run of it. None once that is done.
+    check_first_epoch
+        Set by the `Audit`, and called after the first epoch that this rank has run of the task. None from then on.
     overrides_committed
         True if the task overrides `committed`.
     context
@@ -156,7 +155,7 @@ class Replica:
     saved: list[Saved] = field(init=False)
     saved_bytes: dict[str, int] = field(init=False, default_factory=dict)
     names: ProtectedNames = field(init=False)
-    unprotected: Unprotected | None = field(init=False)
+    check_first_epoch: Callable[[], None] | None = field(init=False, default=None)
     overrides_committed: bool = field(init=False)
     context: Context | None = field(default=None)
     calls: CommitCalls = field(init=False)
@@ -512,7 +511,6 @@ class Replicas:
         if self._definition.beginning_of is not None:
             replica.began = self._definition.beginning_of(task)
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
-        replica.unprotected = Unprotected(task_id, task, saves=not replica.has_only_arrays, protected=replica.arrays)
         return replica
 
     def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:
@@ -532,9 +530,9 @@ class Replicas:
             replica = self.primaries[at]
             self._runner.caller = replica.id
             replica.names.settle(self._runner.entered)
-            if replica.unprotected is not None:
-                replica.unprotected.check(replica.calls.methods)
-                replica.unprotected = None
+            if replica.check_first_epoch is not None:
+                replica.check_first_epoch()
+                replica.check_first_epoch = None
             self._runner.caller = None
             if not replica.arrays:
                 self.bindings[at] = None

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType
 
-from taskgraph.tasks.bytecode import instructions_of
+from taskgraph.state.cpython.bytecode import instructions_of
 
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
 SEE_ALL = frozenset({"locals", "vars", "dir", "eval", "exec"})

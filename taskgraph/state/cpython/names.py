@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from itertools import pairwise, takewhile
 from typing import Any
 
-from taskgraph.tasks.bytecode import instructions_of
+from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of, names_of, occurrences
 
 
 def constants_loaded(code: types.CodeType) -> list[object]:
@@ -21,36 +21,50 @@ def globals_read(code: types.CodeType) -> Iterator[tuple[str, str | None]]:
     """Yield each global variable that code reads, and the attribute that it reads of it at once, or None."""
     for (name, variable), (then, attribute) in pairwise(_operations(code)):
         if name == "LOAD_GLOBAL":
-            yield variable, attribute if then in ("LOAD_ATTR", "LOAD_METHOD") else None
+            yield variable, attribute if then in ATTRIBUTE_LOADS else None
 
 
 def read_by_module(code: types.CodeType) -> set[str]:
     """Return the variables that the code of a module reads outside of its functions."""
-    return {variable for name, variable in _operations(code) if name == "LOAD_NAME"}
+    return set(names_of(occurrences([code], "LOAD_NAME")))
 
 
 def globals_assigned(code: types.CodeType) -> set[str]:
     """Return the global variables that a function assigns."""
-    operations = _operations(code) if _has(code, "STORE_GLOBAL") else []
-    return {variable for name, variable in operations if name == "STORE_GLOBAL"}
+    return set(names_of(occurrences([code], "STORE_GLOBAL")))
 
 
 def globals_given_attributes(code: types.CodeType) -> set[str]:
     """Return the global variables of which a function assigns an attribute."""
-    pairs = pairwise(_operations(code) if _has(code, "STORE_ATTR") else [])
+    pairs = pairwise(_operations(code) if any(occurrences([code], "STORE_ATTR")) else [])
     return {variable for (name, variable), (then, _) in pairs if (name, then) == ("LOAD_GLOBAL", "STORE_ATTR")}
 
 
 def attributes_assigned(code: types.CodeType) -> set[str]:
     """Return the names of the attributes that code assigns, of whatever object."""
-    operations = _operations(code) if _has(code, "STORE_ATTR") else []
-    return {attribute for name, attribute in operations if name == "STORE_ATTR"}
+    return set(names_of(occurrences([code], "STORE_ATTR")))
+
+
+@cache
+def attributes_needed(method: types.CodeType) -> set[str]:
+    """Return the attributes of ``self`` that a method reads, except those that it also sets or asks for by name."""
+    if not method.co_argcount:
+        return set()
+    pairs = pairwise(instructions_of(method))
+    of_self = [
+        then for load, then in pairs if load.opname.startswith("LOAD_FAST") and load.argval == method.co_varnames[0]
+    ]
+    read = {use.argval for use in of_self if use.opname in ATTRIBUTE_LOADS}
+    assigned = {use.argval for use in of_self if use.opname == "STORE_ATTR"}
+    if {"hasattr", "getattr", "setattr"}.isdisjoint(method.co_names):
+        return read - assigned
+    return read - assigned - {text for text in method.co_consts if isinstance(text, str)}
 
 
 def names_used(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[str]:
     """Yield the attributes that code reads or imports, and the own names of the functions that it reads in `names`."""
     for name, argument in _operations(code):
-        if name in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"):
+        if name in (*ATTRIBUTE_LOADS, "IMPORT_FROM"):
             yield argument
         elif name in ("LOAD_GLOBAL", "LOAD_NAME") and issubclass(type(names.get(argument)), _NAMED):
             yield names[argument].__name__
@@ -74,11 +88,6 @@ def may_wait_for_lock(frame: types.FrameType) -> bool:
     return is_acquired or enters or begun[-1].opname == "BEFORE_WITH"
 
 
-def _has(code: types.CodeType, operation: str) -> bool:
-    """Return whether code has an operation. To decode all instructions is slow."""
-    return dis.opmap[operation] in code.co_code[::2]
-
-
 def _operations(code: types.CodeType, after: int = -1) -> list[tuple[str, Any]]:
     """Return the name and the argument of each instruction."""
     following = (one for one in instructions_of(code) if one.offset > after)
@@ -100,7 +109,7 @@ def objects_loaded(codes: Iterable[types.CodeType], names: Mapping[str, Any]) ->
                 value = module = sys.modules.get(argument)
             elif name == "IMPORT_FROM":
                 value = getattr(module, argument, None)
-            elif name in ("LOAD_ATTR", "LOAD_METHOD"):
+            elif name in ATTRIBUTE_LOADS:
                 value = getattr(value, argument, None) if isinstance(value, types.ModuleType) else None
             elif name in ("STORE_FAST", "STORE_DEREF"):
                 variables[argument] = value

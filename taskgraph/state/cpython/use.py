@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dis
 import types
-from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.cpython.flow import code_within
 
 
@@ -57,38 +56,16 @@ def use_of(function: types.CodeType) -> Use:
     names = frozenset(name for code in codes for name in code.co_names)
     texts = frozenset(one for code in codes for one in code.co_consts if isinstance(one, str) and one.isidentifier())
     by_text = not names.isdisjoint(("setattr", "delattr", "vars", "__dict__"))
-    stores = list(_find(codes, "STORE_ATTR", "DELETE_ATTR"))
+    stores = list(occurrences(codes, "STORE_ATTR", "DELETE_ATTR"))
     set_by_text = texts if by_text else frozenset[str]()
     return Use(
         names=names | texts if by_text or "getattr" in names else names,
-        imports=_names(_find(codes, "IMPORT_NAME")),
-        assigned=_names(stores) | set_by_text,
-        assigned_globals=_names(_find(codes, "STORE_GLOBAL", "DELETE_GLOBAL")),
-        assigned_elsewhere=_names(one for one in stores if not one.follows_self) | set_by_text,
+        imports=names_of(occurrences(codes, "IMPORT_NAME")),
+        assigned=names_of(stores) | set_by_text,
+        assigned_globals=names_of(occurrences(codes, "STORE_GLOBAL", "DELETE_GLOBAL")),
+        assigned_elsewhere=names_of(one for one in stores if not one.follows_self) | set_by_text,
         assigns_by_text=by_text,
         changes_items=not names.isdisjoint(CHANGING)
-        or any(_find(codes, "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"))
-        or any(one.argument in _IN_PLACE for one in _find(codes, "BINARY_OP")),
+        or any(occurrences(codes, "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"))
+        or any(one.argument in _IN_PLACE for one in occurrences(codes, "BINARY_OP")),
     )
-
-
-class _Instruction(NamedTuple):
-    code: types.CodeType
-    argument: int
-    follows_self: bool
-
-
-def _find(codes: Iterable[types.CodeType], *operations: str) -> Iterator[_Instruction]:
-    """Yield the instructions of some kinds. The module `dis` would decode all others too."""
-    for code in codes:
-        kinds, arguments = code.co_code[::2], code.co_code[1::2]
-        for kind in filter(None, map(dis.opmap.get, operations)):
-            at = 0
-            while (at := kinds.find(kind, at + 1)) > 0:
-                before, high = dis.opname[kinds[at - 1]], arguments[at - 1]
-                is_self = before in ("LOAD_FAST", "LOAD_FAST_BORROW") and high == 0 and code.co_varnames[0] == "self"
-                yield _Instruction(code, arguments[at] + (high << 8) * (before == "EXTENDED_ARG"), is_self)
-
-
-def _names(instructions: Iterable[_Instruction]) -> frozenset[str]:
-    return frozenset(one.code.co_names[one.argument] for one in instructions)

@@ -15,9 +15,8 @@ from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
 
-from taskgraph.tasks.bytecode import instructions_of
+from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
 
-_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 _OVERWRITING_METHODS = ("clear", "fill", "fill_", "zero_", "copy_", "load_state_dict", "seed")
 _FORM = ("shape", "dtype", "ndim", "size", "device")
 _PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
@@ -72,7 +71,7 @@ def use_of(code: CodeType, offset: int, name: str) -> AttributeUse | None:
     """Return the use of the attribute that is loaded at an offset. None: only its shape or type is read."""
     instructions = instructions_of(code)
     at = max(index for index, instruction in enumerate(instructions) if instruction.offset <= offset)
-    if instructions[at].opname not in _LOADS or instructions[at].argval != name:  # as by `getattr`
+    if instructions[at].opname not in ATTRIBUTE_LOADS or instructions[at].argval != name:  # as by `getattr`
         return AttributeUse()
     return _use_at(code, instructions, at)
 
@@ -107,7 +106,7 @@ def _with_own_source(instructions: Sequence[dis.Instruction], at: int) -> dis.In
         if one.offset % 2 or (span := _span(one)) is None:
             break
         starts = (other[0] for other in map(_span, instructions[:index]) if other is not None)
-        if (_is_subscript(one) or one.opname in (*_LOADS, "STORE_ATTR")) and span[0] not in starts:
+        if (_is_subscript(one) or one.opname in (*ATTRIBUTE_LOADS, "STORE_ATTR")) and span[0] not in starts:
             line, column = span[0]
             return load._replace(positions=dis.Positions(line, line, column, column + len(load.argval)))
     return load
@@ -124,7 +123,7 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
         if _is_subscript(instruction):
             is_exact = is_exact and before.opname == "LOAD_CONST" and isinstance(before.argval, int | str)
             label = f"[{before.argval!r}]"
-        elif instruction.opname in (*_LOADS, "STORE_ATTR"):
+        elif instruction.opname in (*ATTRIBUTE_LOADS, "STORE_ATTR"):
             if instruction.argval in _FORM:
                 return None
             if instruction.argval in _OVERWRITING_METHODS:
@@ -165,7 +164,11 @@ def _call_with(code: CodeType, instructions: Sequence[dis.Instruction], at: int)
         return Call((), 0)
     inside = [(one, span) for one, span in zip(instructions, spans, strict=True) if span and _is_inside(span, whole)]
     function = [one for one, span in inside if span[0] == whole[0] and one.opname != "PUSH_NULL"]
-    if not function or function[0].opname not in _VARIABLES or any(one.opname not in _LOADS for one in function[1:]):
+    if (
+        not function
+        or function[0].opname not in _VARIABLES
+        or any(one.opname not in ATTRIBUTE_LOADS for one in function[1:])
+    ):
         return None
     after = {span for _, span in inside if span[0] != whole[0]}
     arguments = sorted(span for span in after if not any(_is_inside(span, other) for other in after))
