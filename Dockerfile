@@ -12,7 +12,7 @@ WORKDIR /source
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY buildsystem buildsystem
 COPY taskgraph taskgraph
-RUN pip install --no-cache-dir ".[openmpi]" && buildsystem/get-etcd.sh /opt/taskgraph/bin
+RUN pip install --no-cache-dir ".[openmpi]" && taskgraph get-etcd /opt/taskgraph/bin
 
 FROM ${BASE}
 COPY --from=build /opt/taskgraph /opt/taskgraph

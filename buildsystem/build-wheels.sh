@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build a wheel for each Python into dist/. Each runs with Open MPI and MPICH, and with glibc 2.17 or newer.
+# Build a wheel for each Python into dist/. Each runs with Open MPI and MPICH, and with glibc 2.17 or newer, and contains etcd.
 # The argument is a directory for the compiler, the Pythons and the headers.
 set -euo pipefail
 mkdir -p "$1" dist
@@ -7,11 +7,25 @@ home=$(realpath "$1")
 dist=$(realpath dist)
 . buildsystem/environments.sh
 
+ETCD_VERSION=3.4.16
 machine=$(uname -m)
 platform=linux-${machine/x86_64/64}
 conda_environment "$home/compiler" "gcc_impl_$platform=13" "sysroot_$platform=2.17" patchelf
 copy_source
 cd "$home/source"
+
+# The etcd of conda-forge is linked statically, whereas that of Debian needs a recent glibc. Without an etcd for this kind
+# of processor, the wheel is still useful: its users run `taskgraph get-etcd`.
+trap 'rm -rf "$home/source/taskgraph/etcd/bin" "$home/source/LICENSE.etcd"' EXIT  # other scripts use this copy too
+if conda_environment "$home/etcd" "etcd=$ETCD_VERSION"; then
+    package=$(sed -n 's/.*"extracted_package_dir": "\(.*\)".*/\1/p' "$home"/etcd/conda-meta/etcd-*.json)
+    install -D --mode 755 "$home/etcd/bin/etcd" taskgraph/etcd/bin/etcd
+    install --mode 644 "$package/info/licenses/LICENSE" LICENSE.etcd
+elif [ "$machine" = x86_64 ]; then
+    fail "etcd $ETCD_VERSION could not be installed from conda-forge"
+else
+    echo "warning: conda-forge has no etcd $ETCD_VERSION for $machine, so these wheels do not contain it" >&2
+fi
 
 for version in $PYTHONS; do
     venv=$home/build$version

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the wheel of dist/ without a compiler, and let the programs of the README survive a kill with each MPI.
+# Install the wheel of dist/ without a compiler or etcd, and let the programs of the README survive a kill with each MPI.
 # The argument is a directory for the Pythons. Debian's Open MPI is unpacked for this test alone, and not installed.
 set -euo pipefail
 mkdir -p "$1"
@@ -26,11 +26,10 @@ for step in tg.steps(200, max_lost_s=0.5):  # only the preloaded library sees wh
 print("bytes:", os.path.getsize(path), "of rank", MPI.COMM_WORLD.rank)
 END
 
-# The programs of the system, without compilers and MPIs.
+# The programs of the system, without compilers, MPIs and etcd.
 mkdir "$work/bin"
 find /usr/bin/ -mindepth 1 -maxdepth 1 -regextype posix-extended \
     ! -regex '.*/(.*-)?(gcc|g\+\+|cc|c\+\+|c89|c99|cpp|clang.*|as|ld|etcd|mpi.*)(-[0-9.]+|-gcc)?' -exec ln -s -t "$work/bin" {} +
-if command -v etcd >/dev/null; then cp "$(command -v etcd)" "$work/bin"; else buildsystem/get-etcd.sh "$work/bin"; fi
 
 # Set `settings` to the variables with which Debian's Open MPI is found.
 get_debians() {
@@ -83,6 +82,14 @@ for version in $PYTHONS; do
         virtual_environment "$version" "$venv"
         PATH=$work/bin "$venv/bin/pip" install --quiet --no-compile "${wheels[0]}" "${packages[@]}"
         as_user sh -c '! command -v gcc && ! command -v cc' || fail "a compiler is on the PATH of the test"
+        as_user sh -c '! command -v etcd' || fail "an etcd is on the PATH of the test"
+        etcd=$(as_user taskgraph get-etcd)  # it fetches nothing if the wheel has etcd
+        echo "$etcd"
+        if [ "$(uname -m)" = x86_64 ]; then
+            [[ $etcd == "$venv"/*/taskgraph/etcd/bin/etcd\ is\ already* ]] || fail "the wheel does not contain etcd"
+            grep -qs 'Apache License' "$venv"/lib/*/site-packages/taskgraph_mpi-*/licenses/LICENSE.etcd ||
+                fail "the wheel does not contain the license of etcd"
+        fi
         found=$(as_user python -c 'from taskgraph.system.mpi_version import built_with; print(built_with())')
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"

@@ -16,6 +16,7 @@ _MODULES = {
     "check": "taskgraph.cli.check",
     "checkpoint": "taskgraph.cli.checkpoint",
     "doctor": "taskgraph.cli.doctor",
+    "get-etcd": "taskgraph.cli.etcd",
     "kubernetes": "taskgraph.cli.kubernetes",
     "pbs": "taskgraph.cli.batch",
     "report": "taskgraph.cli.report",
@@ -38,7 +39,7 @@ class _Commands(UserDict[str, Any]):
         if not isinstance(found, str):
             return found
         with while_importing():
-            return getattr(import_module(found), name)
+            return getattr(import_module(found), name.replace("-", "_"))
 
 
 @click.group(commands=_Commands(_MODULES))

@@ -119,7 +119,7 @@ def _memory(facts: Facts) -> Said:
 def _etcd(facts: Facts) -> Said:
     yield facts.etcd or "none"
     if facts.etcd_problem:
-        remedy = "install etcd-server (Debian) or etcd (conda-forge), or name one that runs in TASKGRAPH_ETCD"
+        remedy = "run 'taskgraph get-etcd', or name a running etcd in TASKGRAPH_ETCD"
         yield Problem("error", facts.etcd_problem, remedy)
 
 

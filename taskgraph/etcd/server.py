@@ -12,14 +12,11 @@ import contextlib
 import json
 import logging
 import os
-import platform
 import random
 import resource
-import shutil
 import signal
 import socket
 import subprocess
-import sysconfig
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -28,6 +25,7 @@ from typing import TYPE_CHECKING
 
 from taskgraph.errors import CoordinatorError, UsageError
 from taskgraph.etcd.access import EtcdAccess
+from taskgraph.etcd.executable import architecture_variables, installed_etcd
 from taskgraph.etcd.tls import TlsFiles
 from taskgraph.system.addresses import connect_to_socket, endpoint
 from taskgraph.system.files import open_private
@@ -39,21 +37,13 @@ if TYPE_CHECKING:
 
 
 def find_etcd() -> Path:
-    """Return the path of the program etcd: the one on PATH, else the one beside this Python's scripts.
-
-    Raises
-    ------
-    UsageError
-        Neither exists.
-    """
-    for path in (None, sysconfig.get_path("scripts")):
-        found = shutil.which("etcd", path=path)
-        if found is not None:
-            return Path(found)
-    raise UsageError(
-        "etcd is not installed: apt install etcd-server, or conda install -c conda-forge etcd, or put etcd on "
-        "PATH, or set etcd (TASKGRAPH_ETCD) to the endpoints of a running etcd"
-    )
+    """Return the path of the etcd executable. Raise `UsageError` if there is none."""
+    if (found := installed_etcd()) is None:
+        raise UsageError(
+            "etcd is not installed: run 'taskgraph get-etcd', which fetches it without root. Or put your own on PATH, "
+            "or set etcd (TASKGRAPH_ETCD) to the endpoints of a running etcd"
+        )
+    return found
 
 
 log = logging.getLogger(__name__)
@@ -66,7 +56,6 @@ _SOCKET = "etcd:1"  # etcd requires the form HOST:PORT, and creates a socket wit
 _PEER_SOCKET = "peer:1"
 _LOOPBACK = "127.0.0.1"
 _END_S = 5.0
-_GO_ARCHITECTURES = {"aarch64": "arm64", "s390x": "s390x", "riscv64": "riscv64"}
 
 # Variables that etcd must not inherit: those of the launcher, which would count etcd as a rank; settings of the user's
 # own etcd; and secrets of the job.
@@ -234,8 +223,7 @@ def _spawn(
 ) -> tuple[subprocess.Popen[bytes], int]:
     """Start the process. Return it with the offset in the log at which its output begins."""
     environment = {name: value for name, value in os.environ.items() if not name.upper().startswith(_NOT_INHERITED)}
-    if platform.machine() in _GO_ARCHITECTURES:  # etcd 3.4 starts on these only if it is told to
-        environment["ETCD_UNSUPPORTED_ARCH"] = _GO_ARCHITECTURES[platform.machine()]
+    environment |= architecture_variables()
     command = [str(program), *_flags(directory, address), *flags]
     for name in (_SOCKET, _PEER_SOCKET):  # a killed etcd leaves them, and etcd 3.4 does not replace them
         (directory / name).unlink(missing_ok=True)

@@ -161,7 +161,7 @@ def test_a_keeper_that_has_no_etcd_to_start_says_what_to_install(
     monkeypatch.setenv("PATH", "/nonexistent")
     hide_scripts(there.base.parent, monkeypatch)
     host = there.host(1)
-    with pytest.raises(UsageError, match="apt install etcd-server"):
+    with pytest.raises(UsageError, match="taskgraph get-etcd"):
         wait_for_etcd(host, LIMIT_S)
     there.keeper(host)
     there.launcher.kill()
@@ -170,7 +170,7 @@ def test_a_keeper_that_has_no_etcd_to_start_says_what_to_install(
 
 def hide_scripts(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let Pythons that start from now on not find the programs of their environment."""
-    (directory / "sitecustomize.py").write_text("import sysconfig\nsysconfig.get_path = lambda _: '/nonexistent'\n")
+    (directory / "sitecustomize.py").write_text("import sysconfig\nsysconfig.get_path = lambda *_: '/nonexistent'\n")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(directory), *sys.path]))
 
 

@@ -222,16 +222,10 @@ unset ETCD_UNSUPPORTED_ARCH
 exec {real} "$@"
 """,
     )
-    monkeypatch.setattr(etcd_server.platform, "machine", lambda: "aarch64")
+    monkeypatch.setattr("platform.machine", lambda: "aarch64")
     monkeypatch.setattr(etcd_server, "find_etcd", lambda: old)
     server = etcd_server.start(tmp_path / "etcd", LIMIT_S)
     server.stop()
-
-
-def test_etcd_on_path_comes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    program = programs(tmp_path / "bin", "\x7fELF")
-    monkeypatch.setenv("PATH", str(program.parent))
-    assert etcd_server.find_etcd() == program
 
 
 def test_an_etcd_in_the_environment_is_found_although_that_is_not_activated(
@@ -239,15 +233,8 @@ def test_an_etcd_in_the_environment_is_found_although_that_is_not_activated(
 ):
     program = programs(tmp_path / "environment", "\x7fELF")
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(etcd_server.sysconfig, "get_path", {"scripts": str(program.parent)}.get)
+    monkeypatch.setattr("sysconfig.get_path", {"scripts": str(program.parent)}.get)
     assert etcd_server.find_etcd() == program
-
-
-def test_without_any_etcd_the_ways_out_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(etcd_server.sysconfig, "get_path", lambda _: str(tmp_path))
-    with pytest.raises(UsageError, match=r"apt install etcd-server.*conda-forge.*PATH.*TASKGRAPH_ETCD"):
-        etcd_server.find_etcd()
 
 
 def test_what_is_written_down_is_enough_to_rebuild_it(server: EtcdServer):
