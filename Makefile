@@ -11,11 +11,12 @@
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
 #     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
-#     trainers-test    tg.protect with transformers, Lightning, Keras, ignite and Stable-Baselines3
-#     science-test     OpenMM, ASE, emcee, Devito, FiPy and REBOUND
+#     trainers-test    tg.protect with transformers, Lightning, Keras, ignite, Stable-Baselines3 and skorch
+#     science-test     OpenMM, ASE, emcee, Devito, FiPy, REBOUND, NEURON and Mesa
 #     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
 #     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
 #     lammps-test      LAMMPS from conda-forge; needs micromamba
+#     meep-test        Meep from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
@@ -23,12 +24,13 @@
 #                       cgroup v1; needs micromamba
 # make browser-test  open reports and the manual in headless Chromium, which has to be installed
 # make pythons-test  build for Python 3.11 to 3.14, and test what depends on the interpreter; those not on PATH need micromamba
-# make wheels        a wheel for each Python in dist/, for every MPI and an old glibc; needs micromamba
-# make wheel-test    install these without a compiler, and survive a kill with three MPIs; on Debian or Ubuntu
+# make wheels        a wheel for each Python in dist/, with etcd, for every MPI and an old glibc; needs micromamba
+# make wheel-test    install these without a compiler or etcd, and survive a kill with three MPIs; on Debian or Ubuntu
+# make constraints   pin the packages of CI to the versions in .venv; run it after `make clean test-all`
 # make clean  remove what was made here
 #
 # JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest.
-# PYTHONS="3.12 3.14" chooses the versions for the last three.
+# PYTHONS="3.12 3.14" chooses the versions for pythons-test, wheels and wheel-test.
 # PYTHON names the Python to use, MPICC the MPI to compile against. Where no MPI is installed, .venv gets PyPI's Open MPI,
 # and where no etcd is, the one of the system's packages or of conda-forge.
 
@@ -45,7 +47,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export CPPFLAGS ?= -g0
 
 NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/journal/*)
-RECIPE := pyproject.toml setup.py $(wildcard buildsystem/*)
+RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt,$(wildcard buildsystem/*))
 
 # PyTorch for the CPU alone (2.13.0+cpu) matches this too, and pip prefers it where it finds it.
 TORCH := torch==2.13.0
@@ -58,7 +60,7 @@ JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
 .PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
-    kubernetes-test pythons-test wheels wheel-test browser-test docs pictures clean
+    kubernetes-test pythons-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
 
@@ -108,7 +110,8 @@ torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
 
 # A further part is a target that installs its packages and runs its tests, and a name in this list.
-LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test solvers-test lammps-test
+LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test solvers-test lammps-test \
+    meep-test
 .PHONY: $(LIBRARY_TESTS)
 
 libraries-test: $(LIBRARY_TESTS)
@@ -127,12 +130,13 @@ outputs-test: build $(VENV)/.extra-test
 
 trainers-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*' \
-	    'pytorch-ignite==0.5.*' 'stable_baselines3==2.9.*'
-	python -m pytest tests/libraries -k 'trainer or transformers or lightning or keras or ignite or baselines'
+	    'pytorch-ignite==0.5.*' 'stable_baselines3==2.9.*' skorch
+	python -m pytest tests/libraries -k 'trainer or transformers or lightning or keras or ignite or baselines or skorch'
 
 science-test: build $(VENV)/.extra-test
-	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*'
-	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound'
+	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*' \
+	    'neuron==9.0.*' 'mesa==3.3.*' networkx
+	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa'
 
 conda-test: build
 	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py tests/adapters/test_arrays_on_other_ranks.py' \
@@ -145,6 +149,9 @@ solvers-test: build
 
 lammps-test: build
 	buildsystem/test-with-conda.sh $(VENV)/lammps tests/libraries python=3.11 openmpi 'lammps=2025.07.*=cpu*openmpi*'
+
+meep-test: build
+	buildsystem/test-with-conda.sh $(VENV)/meep 'tests/libraries -k meep' python=3.11 mpich 'pymeep=1.34.*=mpi_mpich*'
 
 gpu-test: build $(VENV)/.torch
 	@python tests/devices/find_gpus.py
@@ -179,6 +186,11 @@ docs: build $(VENV)/.extra-docs
 pictures: build $(VENV)/.torch $(VENV)/.extra-browser-test
 	python docs/site/draw_examples.py
 	python docs/site/draw_report.py
+
+# Without the suffix +cpu, the version of PyTorch matches each of its builds.
+constraints: $(VENV)/.torch $(VENV)/.extra-docs
+	{ echo '# The versions with which CI passes. `make constraints` writes this file.'; \
+	    pip list --format=freeze --exclude-editable --exclude pip | sed 's/+.*//'; } > buildsystem/constraints.txt
 
 # The interpreter
 $(VENV)/.made:
