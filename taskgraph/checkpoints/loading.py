@@ -26,9 +26,9 @@ from taskgraph.protocol.checkpoints import Manifest, in_order
 class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
     """The state of all tasks after some step or epoch: ``checkpoint[task]["name"]``.
 
-    A task of a loop program has its variables, and paths within them (`Values`). A task of a graph program is a
-    dictionary with the names given to `protect`; for state with a ``save`` function the value is the bytes that this
-    function returned. Each access reads the file and returns new arrays.
+    For a loop, each task maps its variables, and paths within them, to their values (`Values`). For a graph, each task
+    is a dictionary keyed by the names passed to `protect`; state with a ``save`` function appears as the bytes that it
+    returned. Every access reads the file and returns new arrays.
 
     Attributes
     ----------
@@ -59,7 +59,7 @@ class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
 
     @cached_property
     def step(self) -> int | None:
-        """The step of a loop program that comes next, in the first task that has a loop. None in a graph program."""
+        """The next step of the first task that has a loop, or None for a graph."""
         summaries = takewhile(bool, (read_summary(self._store, self._manifest, task) for task in self))
         return next((one.step for one in summaries if one is not None and one.step is not None), None)
 

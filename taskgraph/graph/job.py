@@ -27,7 +27,7 @@ from taskgraph.tasks.linkage import Linkage
 
 
 class Job(BaseJob):
-    """A job: tasks, the relations between them, and options.
+    """A graph program: its tasks, the relations between them, and its options.
 
     Every rank creates the same `Job` and starts it. ``mpirun -n N python driver.py`` runs N ranks, plain
     ``python driver.py`` runs one.
@@ -39,34 +39,35 @@ class Job(BaseJob):
     num_tasks
         Number of tasks.
     epochs
-        Number of epochs; None: until a task calls ``shutdown``.
+        Number of epochs. By default, the job runs until a task calls ``shutdown``.
     backups
         Number of backup replicas of each task.
     placement
-        ``"buddy"``: every rank runs tasks and backs up others; ``"dedicated"``: backup ranks only wait.
+        With ``"buddy"``, every rank runs tasks and holds backups. With ``"dedicated"``, some ranks only hold backups.
     weights
-        The work of each task in any unit: a sequence of numbers, or a function of the task id. Ranks get equal shares
-        of it, also when they take over from a dead one. None: tasks are equal.
+        Each task's work in any unit, as a sequence of numbers or a function of the task id. Ranks get equal shares of
+        the work, including when they take over from a dead rank. By default, all tasks weigh the same.
     place
-        Called as ``place(task_id, num_ranks)``; returns the rank on which the task starts. None: `weights` decide.
+        A function ``place(task_id, num_ranks)`` that returns the rank on which a task starts. By default, placement
+        follows `weights`.
     checkpoint
-        Directory or URL for checkpoints, which is also searched at the start; None: no checkpoints.
+        Directory or URL in which to write checkpoints, and to look for one at startup. By default, none are written.
     checkpoint_every
-        Number of epochs between two checkpoints, or a time such as ``"10m"``; ``"auto"``, the default: computed from
-        their cost and `mtbf_s`.
+        Number of epochs between checkpoints, or a time such as ``"10m"``. The default, ``"auto"``, computes the
+        interval from the cost of a checkpoint and `mtbf_s`.
     resume
-        Whether to resume from the newest complete checkpoint. ``"auto"``, the default: if there is one; ``"never"``:
-        start from the beginning; ``"require"``: fail if there is none; ``"changed"``: like ``"auto"``, although the
-        inputs differ; ``"idempotent"``: like ``"auto"``, but ``taskgraph run`` does not start a program again that has
-        finished. Only ``"require"`` accepts checkpoints that another user has written.
+        Whether to resume from the newest complete checkpoint. ``"auto"``, the default, resumes if there is one.
+        ``"never"`` starts over, and ``"require"`` fails if there is none. ``"changed"`` is like ``"auto"`` but accepts
+        different inputs. ``"idempotent"`` is like ``"auto"``, but ``taskgraph run`` does not rerun a finished program.
+        Only ``"require"`` accepts another user's checkpoints.
     inputs
         What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
         or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the
         difference. A path is compared by its name: use ``path.read_bytes()`` if the content matters.
     seed
-        Seed of ``ctx.rng`` of all tasks, and with ``random_streams=True`` of the global generators of random numbers.
+        Seed of ``ctx.rng`` of all tasks, and with ``random_streams=True`` of the global random number generators.
     etcd
-        Endpoints of an etcd, as ``"host:port,host:port"`` or a sequence; None: the job starts its own.
+        Endpoints of your own etcd, as ``"host:port,host:port"`` or a sequence. By default, the job starts one.
     **options
         Any other field of `taskgraph.config.Config`. Each option can also be set in the environment, as ``TASKGRAPH_``
         and its name in capitals. An argument takes precedence over the environment.
@@ -118,9 +119,9 @@ class Job(BaseJob):
 
     @property
     def results(self) -> list[Any]:
-        """What `Task.exit` of each task has returned, by task id.
+        """The return value of each task's `Task.exit`, indexed by task id.
 
-        Each process has them once the job has finished, or only the main one if the job has ``results="main"``.
+        Available in every process once the job has finished, or only in the main process with ``results="main"``.
 
         Raises
         ------
@@ -177,7 +178,7 @@ class Job(BaseJob):
         Raises
         ------
         UsageError
-            The topology does not fit the number of tasks, or a name is used already.
+            The topology does not fit the number of tasks, or a name is already in use.
         """
         if isinstance(topology, type) or not callable(getattr(topology, "linkages", None)):
             raise UsageError(f"topology={topology!r} is not a topology: give an object like taskgraph.topology.Ring()")

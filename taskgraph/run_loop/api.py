@@ -147,15 +147,15 @@ def run(
         Called once for each task, as ``function(comm, *args)``. `comm` has the methods of mpi4py's communicators. If it
         is a method, each task gets a copy of the object, and the original stays as it is.
     args
-        Each task gets copies of them, since tasks of one process would share the originals. Read-only arrays are not
-        copied. A run that resumes from a checkpoint needs the same arguments, but its loops may have more steps.
+        The function's arguments. Each task gets its own copies, but read-only arrays are shared. A run that resumes
+        from a
+        checkpoint needs the same arguments, but its loops may have more steps.
     tasks
-        Number of tasks. They are spread over the processes. When a process dies, its tasks move to others. None:
-        ``TASKGRAPH_NUM_TASKS``, or else as many as there were when the checkpoint was written, or else as there are
-        processes.
+        Number of tasks to spread over the processes. When a process dies, its tasks move to others. The default is
+        ``TASKGRAPH_NUM_TASKS`` if set, else the number in the checkpoint, else the number of processes.
     name
-        Name of the job. None: ``TASKGRAPH_NAME``, or else the name of the function. With `checkpoint` one of the first
-        two is required.
+        Name of the job. The default is ``TASKGRAPH_NAME`` if set, else the function's name. With `checkpoint`, you must
+        set either this argument or the variable.
     **options
         The options of `taskgraph.Job`.
 
@@ -169,7 +169,7 @@ def run(
     SystemExit
         The job failed. The reason was printed.
     UsageError
-        `function` is not a function, does not take `args`, or an option is wrong.
+        `function` is not a function, does not take `args`, or an option is invalid.
     """
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")

@@ -33,21 +33,21 @@ class InboundChannel(Protocol):
         Parameters
         ----------
         copy
-            False: the tasks of a process share the result of a collective, which saves each of them a copy. Its arrays
-            are read-only, and valid until the epoch ends. Do not change a tensor or another object in it.
+            If False, the tasks of a process share one result of a collective instead of each getting a copy. Its arrays
+            are read-only and valid until the epoch ends. Do not modify tensors or other objects in it.
 
         Returns
         -------
         object
-            The value that the other task put, with the same type; an array with the same dtype, shape and bytes. The
-            caller owns an array: it is writable, shares no memory with another one, and may be kept after the epoch.
-            A second call in the same epoch returns the same object. With ``delay=d`` it is the value that was put `d`
-            epochs earlier, and None in the first `d` epochs of the job.
+            The value that the sender put, with the same type. An array has the same dtype, shape and bytes, and belongs
+            to the caller: it is writable, shares no memory, and may be kept after the epoch. A second call in the same
+            epoch returns the same object. With ``delay=d``, this is the value put `d` epochs earlier, or None in the
+            job's first `d` epochs.
 
         Raises
         ------
         GraphError
-            Called outside the `compute` of the processor that the channel belongs to.
+            `get` was called outside the channel's processor.
         """
 
 
@@ -73,18 +73,18 @@ class OutboundChannel(Protocol):
         ----------
         value
             An array arrives with its dtype, shape and bytes. NumPy scalars, subclasses of ndarray and all other objects
-            are pickled (protocol 5) and keep their type. The value is copied, so later changes to it do not arrive.
+            are pickled (protocol 5) and keep their type. The value is copied, so later changes do not affect the
+            receiver.
         copy
-            False: send the memory of a large array itself, for arrays that do not fit into memory twice. The array is
-            read-only until the epoch ends. Do not write to its memory in another way, such as through a view that was
-            made before: the receiver might get the changed data.
+            If False, send a large array directly from its own memory, which helps when it does not fit in memory twice.
+            The array is read-only until the epoch ends. Do not modify it through an existing view either, or the
+            receiver might see the change.
 
         Raises
         ------
         GraphError
-            `put` was called a second time in one epoch, which ends the job even if the error is caught; `put` was
-            called outside the `compute` of the processor that the channel belongs to; the value is a memoryview, or
-            cannot be pickled.
+            `put` was called twice in one epoch (this ends the job even if the error is caught), or outside the
+            channel's processor, or the value is a memoryview or cannot be pickled.
         """
 
 

@@ -57,19 +57,18 @@ OnCommit = Callable[[Epoch, Callable[..., object], tuple[Any, ...], Mapping[str,
 
 
 class Context:
-    """The argument of `Task.set_epoch`. A task gets the same object, with the same channels, in every epoch.
+    """Builds a task's graph. `Task.set_epoch` receives the same context, with the same channels, in every epoch.
 
-    An epoch that composes the same graph as the one before costs a comparison. One that goes back to an earlier graph
-    costs little more: the context remembers its channels and processors.
+    The context caches channels and processors, so composing the same graph as an earlier epoch is cheap.
 
     Attributes
     ----------
     epoch : int
         The epoch being composed or computed.
     task_id : int
-        This task, from 0 to ``num_tasks - 1``.
+        The id of this task, from 0 to ``num_tasks - 1``.
     num_tasks : int
-        The number of tasks of the job.
+        The number of tasks in the job.
     """
 
     def __init__(
@@ -118,13 +117,13 @@ class Context:
     ) -> InboundChannel | list[InboundChannel]:
         """Return the channel from a task, or a list with the channels from several tasks, in the order given.
 
-        With ``delay=d`` it delivers the value that the other task has put `d` epochs earlier, into an out channel with
-        the same delay. In the first `d` epochs of the job it delivers None.
+        With ``delay=d``, the channel delivers the value that the sender put `d` epochs earlier, and None in the job's
+        first `d` epochs. The sender must specify the same delay.
 
         Raises
         ------
         UsageError
-            A task id is out of range, or the tag is no str, int or tuple of these.
+            A task id is out of range, or the tag is not a str, an int, or a tuple of these.
         """
         tag = delayed_tag(tag, delay)
         try:
@@ -145,12 +144,12 @@ class Context:
     ) -> OutboundChannel | list[OutboundChannel]:
         """Return the channel to a task, or a list with the channels to several tasks, in the order given.
 
-        With ``delay=d`` its value is received `d` epochs later, and travels meanwhile. It is always copied.
+        With ``delay=d``, the value is received `d` epochs later and transferred in the meantime. It is always copied.
 
         Raises
         ------
         UsageError
-            A task id is out of range, or the tag is no str, int or tuple of these.
+            A task id is out of range, or the tag is not a str, an int, or a tuple of these.
         """
         tag = delayed_tag(tag, delay)
         try:
@@ -164,25 +163,26 @@ class Context:
     def allreduce(
         self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
-        """Return a collective that combines a value of each task, and gives the result to each.
+        """Return a collective that combines one value from each task, and gives every task the result.
 
-        Each task composes it among the `outs` of one processor, and among the `ins` of a later one. The values are
-        combined along a tree that the ids of the tasks fix, so the bits do not depend on where the tasks run.
+        Each task lists it in the `outs` of one processor and in the `ins` of a later one. The values are combined along
+        a tree determined by the task ids, so the result does not depend on where the tasks run.
 
         Parameters
         ----------
         tag
             The name of the collective, as for any channel.
         op
-            ``"sum"``, ``"max"`` or ``"min"``, element by element: of numbers, arrays, tensors or sparse matrices, or of
-            lists, tuples or dicts of these. Python's `max` and `min` do the same, but compare a tuple of scalars as a
-            whole. Or a function ``op(a, b)`` of two whole values, where `a` is from the tasks with the lower ids. It
-            may change and return `a`. Any process may call it, so it must read no state.
+            ``"sum"``, ``"max"`` or ``"min"``, applied elementwise to numbers, arrays, tensors, sparse matrices, or
+            lists, tuples and dicts of these. Python's `max` and `min` do the same, except that they compare tuples of
+            scalars lexicographically. You can also pass a function ``op(a, b)`` of two whole values, where `a` comes
+            from the lower task ids and may be modified and returned. Any process may call the function, so it must not
+            read task state.
         among
-            The ids of the tasks that take part; None: all. Each of them gives the same group.
+            The ids of the participating tasks, by default all. Every participant must pass the same group.
         delay
-            The result is that of the values which were put so many epochs earlier, and is computed meanwhile. In the
-            first `delay` epochs of the job it is None. Every kind of collective takes this.
+            Deliver the result `delay` epochs after the values were put, and compute it in the meantime. The result is
+            None in the job's first `delay` epochs. All collectives accept this argument.
 
         Raises
         ------
@@ -200,32 +200,32 @@ class Context:
         among: Iterable[TaskId] | None = None,
         delay: int = 0,
     ) -> CollectiveChannel:
-        """Return a collective like `allreduce`, whose result only `root` gets. That need not be `among` the others."""
+        """Return a collective like `allreduce`, but only `root` gets the result. It need not be in `among`."""
         return self._collective("reduce", tag, among, root, op, delay)
 
     def broadcast(
         self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
-        """Return a collective into which `root` puts a value, and from which all tasks `among` get it.
+        """Return a collective that sends a value from `root` to all tasks in `among`.
 
-        The value travels to each process once. The root gets it too, unless `among` leaves it out.
+        The value is sent to each process only once. The root also receives it, unless `among` excludes the root.
         """
         return self._collective("broadcast", tag, among, root, None, delay)
 
     def allgather(self, tag: Tag, *, among: Iterable[TaskId] | None = None, delay: int = 0) -> CollectiveChannel:
-        """Return a collective into which each task puts a value, and from which each gets the list of all, by id."""
+        """Return a collective that gives every task the list of all tasks' values, ordered by task id."""
         return self._collective("allgather", tag, among, None, None, delay)
 
     def gather(
         self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
-        """Return a collective like `allgather`, whose list only `root` gets. That need not be `among` the others."""
+        """Return a collective like `allgather`, but only `root` gets the list. It need not be in `among`."""
         return self._collective("gather", tag, among, root, None, delay)
 
     def scatter(
         self, tag: Tag, *, root: TaskId = 0, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
-        """Return a collective into which `root` puts an item for each task `among`, and from which each gets its own.
+        """Return a collective that distributes one item from `root` to each task in `among`.
 
         The root puts a list with the items in the order of the task ids, or an array with a row for each task.
         """
@@ -234,18 +234,19 @@ class Context:
     def reduce_scatter(
         self, tag: Tag, op: Operation = "sum", *, among: Iterable[TaskId] | None = None, delay: int = 0
     ) -> CollectiveChannel:
-        """Return a collective into which each task puts an item for each, and gets the combination of those for it.
+        """Return a collective that combines all tasks' items by position, and gives each task one of the results.
 
         Each task puts a list or an array, as the root of a `scatter` does. The items are combined as in `allreduce`,
-        with the same bits. A function in `op` gets two items.
+        with the same bits. An `op` function is called with two items.
         """
         return self._collective("reduce_scatter", tag, among, None, op, delay)
 
     def exchange(self, tag: Tag, *, among: Iterable[TaskId] | None = None, delay: int = 0) -> CollectiveChannel:
         """Return a collective into which each task puts ``{receiver: value}``, and gets ``{sender: value}``.
 
-        A receiver need not know its senders, which may differ in each epoch. The dict that it gets is sorted by sender.
-        A task with nothing to send puts an empty dict. The cost follows the values, and not the pairs of tasks.
+        Receivers need not know their senders, which may change in every epoch. The received dict is sorted by sender. A
+        task with nothing to send puts an empty dict. The cost depends on the values sent, not on the number of task
+        pairs.
         """
         return self._collective("exchange", tag, among, None, None, delay)
 
@@ -263,15 +264,15 @@ class Context:
             Called as ``processor(ins, outs)``, or as ``processor.compute(ins, outs)`` if it has that method. Both
             arguments are tuples of channels.
         ins, outs
-            Channels from `inbound` and `outbound`, or collectives; one or several. A processor without `outs` is a sync
-            point.
+            One or several channels from `inbound` and `outbound` respectively, or collectives. The processor runs when
+            all `ins` have a value, and must put one value into each of `outs`.
 
         Raises
         ------
         UsageError
-            `compose` was called outside `set_epoch`, or an argument is no channel of this task in this direction.
+            `compose` was called outside `set_epoch`, or a channel belongs to another task or has the wrong direction.
         GraphError
-            Another processor of this epoch uses the channel already. Raised when `set_epoch` has returned.
+            Another processor of this epoch already uses the channel. This is raised after `set_epoch` returns.
         """
         if not self._composing:
             raise UsageError(
@@ -289,7 +290,7 @@ class Context:
 
     @property
     def rng(self) -> np.random.Generator:
-        """Random number generator of this task in this epoch. After a failure the numbers are the same, on any rank."""
+        """The task's random number generator for this epoch. A repeated epoch draws the same numbers, on any rank."""
         if self._rng is None:
             self._rng = np.random.default_rng(np.random.SeedSequence(self._seed, spawn_key=(self._task, self.epoch)))
         return self._rng
@@ -300,17 +301,17 @@ class Context:
         Parameters
         ----------
         status
-            What `Job.start` returns on every rank, 0 to 255. If several tasks call `shutdown`, the highest counts.
+            The status that `Job.start` returns on every rank, from 0 to 255. If several tasks call `shutdown`, the
+            highest status wins.
         """
         self._shutdown(status)
 
     def on_commit(self, function: Callable[..., object], *arguments: Any, **keywords: Any) -> None:
-        """Call a function when this epoch can no longer be undone. Use it to print, write files or send messages.
+        """Defer a call until this epoch can no longer be rolled back. Use it to print, write files or send messages.
 
-        Call `on_commit` in `set_epoch` or in a processor. The functions run on the rank that runs the task, between
-        two epochs and in the order of the `on_commit` calls; those of the last epoch run before `exit`. Each runs
-        once. After a failure only the function that was interrupted runs again. After the loss of a whole host,
-        functions that ran since the last snapshot may run again.
+        Call `on_commit` from `set_epoch` or a processor. The deferred calls run in order on the task's rank, between
+        epochs, and before `exit`. Each normally runs once. A process failure repeats only the call that it interrupted,
+        but losing a whole host may repeat all calls since the last snapshot.
 
         Parameters
         ----------
@@ -318,7 +319,7 @@ class Context:
             A method of the task, or any other function. When it runs, the attributes of the task may already have the
             values of a later epoch.
         *arguments, **keywords
-            Arguments of the function. They are copied when `on_commit` is called, arrays included.
+            The function's arguments. They are copied immediately, including arrays.
 
         Raises
         ------

@@ -156,14 +156,14 @@ class SavedParts:
 
 
 class Framework:
-    """The argument of `Task.init`. The task may keep it.
+    """Passed to `Task.init` to identify the task and protect its state. The task may keep a reference to it.
 
     Attributes
     ----------
     task_id : int
-        This task, 0..num_tasks-1.
+        The id of this task, from 0 to ``num_tasks - 1``.
     num_tasks : int
-        Number of tasks of the job.
+        The number of tasks in the job.
     is_primary : bool
         True if this rank runs the task, False on its backups.
     """
@@ -216,20 +216,20 @@ class Framework:
         name
             Name of the state, unique within the task.
         array
-            An array, strings, or anything else that NumPy turns into an array of numbers, except a mapping or a model:
-            it is copied, in the same memory layout, and the state is the array that `protect` returns. Or any other
-            object that `taskgraph.steps` can save, such as a model, a dict, or a tuple of such objects: the state is
-            that object, with all that it refers to. Keep what `protect` returns, and change it in place.
+            The state to protect. Arrays, strings, and anything else that NumPy can convert to a numeric array (except
+            mappings and models) are copied into a new array with the same memory layout. Any other object that
+            `taskgraph.steps` can save, such as a model, a dict, or a tuple of these, is protected as it is, along with
+            everything it references. In both cases, keep the return value and modify it in place.
         copy
-            False: protect the object itself even if NumPy could turn it into an array, such as a tensor, a list of
-            numbers, or an empty list.
+            If False, protect the object itself even if NumPy could convert it to an array. Use this for a tensor, a
+            list of numbers, or an empty list.
         save, load
-            Instead of `array`: `save()` returns the state as bytes at a boundary, `load(bytes)` restores it. Both may
-            use only protected state and what `init` has set.
+            An alternative to `array`: ``save()`` returns the state as bytes for a snapshot, and ``load(data)`` restores
+            it. Both may use only protected state and attributes set by `init`.
         shared
-            True: all tasks have the same values in this state between two epochs, as in the model of data-parallel
-            training. A host then stores it once, and it is not sent to backups. Each task still has its own copy to
-            compute with. Digests decide for each array, so a difference is no error: that array is stored and sent.
+            If True, this state is expected to be identical in all tasks between epochs, like the model in data-parallel
+            training. Each host then stores one snapshot of it, and it is not sent to backups. Every task still computes
+            on its own copy. Arrays are compared by digest, and any that differ are stored and sent as usual.
 
         Returns
         -------
@@ -239,8 +239,8 @@ class Framework:
         Raises
         ------
         UsageError
-            The name is used already, or `protect` was called outside `init`. An object that cannot be saved ends the
-            job when `init` has returned.
+            The name is already in use, or `protect` was called outside `init`. An object that cannot be saved ends the
+            job after `init` returns.
         """
         self._check_name(name)
         if not isinstance(shared, bool | np.bool_):
@@ -264,7 +264,7 @@ class Framework:
         return state
 
     def shutdown(self, status: int = 0) -> None:
-        """Make the current epoch the last one; in `init`, the first epoch. See `Context.shutdown`."""
+        """End the job after the current epoch, or after the first if called in `init`. See `Context.shutdown`."""
         self._shutdown(status)
 
     def _check_name(self, name: object) -> None:

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 class Task(ABC):
     """A logical unit of work. Write a subclass; only `set_epoch` is required.
 
-    The framework creates a task on its primary rank and on the ranks of its backups, and calls these methods there, on
-    the main thread of the rank.
+    taskgraph creates each task on the rank that runs it (its primary) and on the ranks that hold its backups. All
+    methods are called on the main thread.
 
     Attributes
     ----------
     ctx : Context
         The context of this task, which `set_epoch` also gets as an argument. Outside of epochs, as in `init` and
-        `exit`, it has only ``task_id``, ``num_tasks`` and ``shutdown``. A task may use the name for something else.
+        `exit`, it has only ``task_id``, ``num_tasks`` and ``shutdown``. A subclass may reuse the name.
     """
 
     ctx: Any = ContextAttribute()
@@ -31,8 +31,8 @@ class Task(ABC):
     def init(self, framework: Framework) -> None:
         """Set the task up before the first epoch. Protect state that must survive failures with `framework.protect`.
 
-        `init` is called on each rank that becomes a replica of the task, and must have the same result on all of them.
-        It may depend on the task id, but not on the rank or on time.
+        `init` is called on every rank that becomes a primary or backup of the task, and must build the same state on
+        all of them. It may depend on the task id, but not on the rank or the time.
         """
 
     @abstractmethod
@@ -42,15 +42,15 @@ class Task(ABC):
     def exit(self) -> object:
         """Clean up, and return the result of the task for `Job.results`. Called on the primary after the last epoch.
 
-        This rank may not have run any epoch of the task, so use only protected state and what `init` has set.
+        This rank may not have run any epoch of the task, so use only protected state and attributes set by `init`.
         """
         return None
 
     def committed(self, epoch: Epoch) -> None:
-        """React to a commit: `epoch` will not run again. Called on the primary.
+        """Handle an epoch that can no longer be rolled back. Called on the primary.
 
         Called in order and without gaps, at least once for each epoch. The task may already have the state of a later
-        epoch. Use `Context.on_commit` for things that belong to one epoch, such as writing its result.
+        epoch. Use `Context.on_commit` for work tied to one epoch, such as writing its result.
         """
 
     def became_primary(self) -> None:

@@ -35,9 +35,9 @@ def kill_at(
     step
         The step to kill it in, in a loop program.
     nth
-        Hit when the rank reaches this point for the nth time in the epoch, counted from 1.
+        Fire when the rank reaches this point for the nth time in the epoch, counted from 1.
     or_later
-        Hit in a later epoch if the rank does not reach the point in this one.
+        Fire in a later epoch if the rank does not reach the point in this one.
     """
     return Fault(action="kill", rank=rank, epoch=_when(epoch, step), phase=phase, nth=nth, or_later=or_later)
 
@@ -96,10 +96,10 @@ def kill_host(
     Parameters
     ----------
     host
-        The number of the host. Hosts are numbered in the order of their lowest ranks. The fault hits when the first
+        The number of the host. Hosts are numbered in the order of their lowest ranks. The fault fires when the first
         rank of the host reaches the point.
     rank
-        Names the host by one of its ranks, instead of `host`. The fault hits when this rank reaches the point.
+        Names the host by one of its ranks, instead of `host`. The fault fires when this rank reaches the point.
     """
     return Fault(
         action="kill-host", rank=rank, host=host, epoch=_when(epoch, step), phase=phase, nth=nth, or_later=or_later
@@ -134,7 +134,7 @@ def by_seed(seed: int, kills: int = 1, *, hosts: bool = False, epochs: int | Non
     hosts
         If True, a kill may hit a whole host.
     epochs
-        Kill only in the first `epochs` epochs. None: in any epoch of the job.
+        Kill only in the first `epochs` epochs. By default, any epoch may be chosen.
     """
     return Draw(seed, kills, hosts, epochs)
 

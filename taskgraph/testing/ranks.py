@@ -55,7 +55,7 @@ def run(
     args, **options
         Arguments of the function, and options as for `taskgraph.run`. By default there are as many tasks as ranks.
     timeout_s
-        Seconds within which the function must end.
+        Time limit for the function, in seconds.
 
     Returns
     -------

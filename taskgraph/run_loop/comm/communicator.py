@@ -83,10 +83,10 @@ class Comm(NativeComm, ProgramMethods):
     Attributes
     ----------
     rank, size
-        The number of this task, and the number of tasks in the group. When a process dies, its tasks move to others.
+        This task's index in the group, and the size of the group. When a process dies, its tasks move to others.
     rng
-        A generator of random numbers, whose seed follows from the option `seed` and the number of the task in the job.
-        All communicators of a task have the same one.
+        A random number generator, seeded from the `seed` option and the task id. All of a task's communicators share
+        it.
     """
 
     _services: CommServices
@@ -600,14 +600,15 @@ class Comm(NativeComm, ProgramMethods):
         return found
 
     def grid(self, dims: int | Sequence[int], periods: bool | Sequence[bool] = False) -> Grid:
-        """Return a communicator of the same tasks, which form a grid.
+        """Return a communicator that arranges the same tasks in a Cartesian grid.
 
         Parameters
         ----------
         dims
-            Number of tasks in each dimension. 0 stands for any number that fits. An integer: the number of dimensions.
+            Number of tasks in each dimension. Entries of 0 are chosen automatically. A single integer gives the number
+            of dimensions.
         periods
-            Whether a dimension is a ring, for all or for each.
+            Whether the grid is periodic: one value for all dimensions, or one per dimension.
 
         Raises
         ------

@@ -82,17 +82,17 @@ class GridMethods:
         return int(np.ravel_multi_index(place, self._dims))
 
     def halo(self: Any, array: NDArray[Any], width: int = 1) -> None:
-        """Fill the border of an array with what the neighbors have next to it, corners included.
+        """Fill an array's border with the adjacent values from the neighboring tasks, including corners.
 
-        All tasks call this. Without a neighbor, the border stays as it is.
+        All tasks must call this. A border without a neighbor is left unchanged.
 
         Parameters
         ----------
         array
-            The part of a larger array that this task has, with a border of `width` on each side of the first
-            dimensions, one for each dimension of the grid.
+            This task's part of a larger array. Its leading dimensions, one per grid dimension, have a border of `width`
+            on each side.
         width
-            Number of elements.
+            The width of the border, in elements.
 
         Raises
         ------

@@ -85,7 +85,7 @@ class ProgramMethods:
     _services: TaskServices
 
     def steps(self, *bounds: int | None, label: str = "") -> StepRange:
-        """Return the numbers of the steps of a loop that survives failures.
+        """Iterate over the step numbers of a loop that survives failures.
 
         Write ``for step in comm.steps(n)`` instead of ``for step in range(n)``. When a process dies, another one takes
         over its tasks. It restores everything that the loop can reach, and continues at the start of a step.
@@ -102,27 +102,26 @@ class ProgramMethods:
         return StepRange(self, start, stop, label, sys._getframe(1))
 
     def state(self, **names: Any) -> types.SimpleNamespace:
-        """Return a namespace with these attributes, for programs that prefer to have their state in one place.
+        """Return a namespace with the given attributes, for programs that prefer to keep their state in one place.
 
-        It is kept like any other object that the loop uses. The values are not copied.
+        It is saved like any other object that the loop uses. The values are not copied.
         """
         return types.SimpleNamespace(**names)
 
     def on_commit(self, function: Callable[..., object], *arguments: Any, **keywords: Any) -> None:
-        """Call a function once the current step can no longer be undone. Use it to print, write files or send messages.
+        """Defer a call until this step can no longer be rolled back. Use it to print, write files or send messages.
 
-        After a failure some steps run again, so a plain `print` may come twice. The functions run in the order of the
-        `on_commit` calls, each once, usually within a second. After a failure only the function that was interrupted
-        runs again. After the loss of a whole host, functions of the last second may run again. After the loss of all
-        processes, those since the last checkpoint do.
+        Steps are repeated after a failure, so a plain `print` may appear twice. Deferred calls run once, in order,
+        usually within a second. A process failure repeats only the call that it interrupted. Losing a whole host may
+        repeat the last second of calls, and losing all processes repeats those since the last checkpoint.
 
         Parameters
         ----------
         function
-            It may not call `comm`.
+            The function to call. It must not use `comm`.
         *arguments, **keywords
-            Arguments of the function. They are copied when `on_commit` is called, arrays included. The object of a
-            method is copied too, so what the method changes in it is lost.
+            The function's arguments. They are copied immediately, including arrays. A bound method's object is copied
+            too, so the method's changes to it are lost.
 
         Raises
         ------
@@ -134,9 +133,9 @@ class ProgramMethods:
     def open(
         self, path: str | os.PathLike[str], mode: str = "w", encoding: str = "utf-8", newline: str | None = None
     ) -> LogFile:
-        """Open a file to write to in several steps, such as a log. Each line is in it once, whatever fails.
+        """Open a file for writing across steps, such as a log. Each line is written exactly once, despite failures.
 
-        The file gets the lines of a step once this step can no longer be undone, usually within a second.
+        A step's output reaches the file once the step can no longer be rolled back, usually within a second.
 
         Parameters
         ----------
@@ -144,14 +143,14 @@ class ProgramMethods:
             No other task or program may write to this file. If the program runs on several hosts, use a directory that
             they share.
         mode
-            ``"w"``: remove what the file contains. ``"a"``: keep it. ``"wb"``, ``"ab"``: write bytes, not text.
+            ``"w"`` truncates the file and ``"a"`` appends to it. ``"wb"`` and ``"ab"`` do the same for bytes.
         newline
-            None or an empty string, as the module `csv` wants it. Newlines are written as they are.
+            None or an empty string, as the `csv` module requires. Newlines are never translated.
 
         Raises
         ------
         UsageError
-            Another task has opened the file, or `mode` is a different one.
+            Another task has opened the file, or `mode` is not supported.
         OSError
             The file cannot be written.
         """
