@@ -145,12 +145,12 @@ def test_a_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, m
 def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
     """Save a program of the README. Return it, the fault of the run that follows it there, and what that prints."""
     found = blocks(ROOT / "README.md")
-    (at,) = [at for at, block in enumerate(found) if block.language == "console" and f" {name}\n" in block.code]
-    command, *lines = found[at].code.splitlines()
-    launcher = {"relax.py": "taskgraph run -n 2", "descent.py": "mpirun -n 4 python"}[name]
-    fault = re.fullmatch(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher} {name}', command)[1]
-    (directory / name).write_text(found[at - 1].code, encoding="utf-8")
-    return directory / name, fault, [line for line in lines if not line.startswith("taskgraph: ")]
+    launcher = {"relax.py": "taskgraph run -n 2 ", "descent.py": "mpirun -n 4 python examples/"}[name]
+    session = "".join(block.code for block in found if block.language == "console")
+    ((fault, output),) = re.findall(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher}{name}\n((?:[^$].*\n)*)', session)
+    programs = [block.code for block in found if block.language == "python"]
+    (directory / name).write_text(programs[["descent.py", "relax.py"].index(name)], encoding="utf-8")
+    return directory / name, fault, [line for line in output.splitlines() if not line.startswith("taskgraph: ")]
 
 
 def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_shows(tmp_path):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from dataclasses import MISSING, fields
 from pathlib import Path
 
@@ -10,10 +12,12 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.config import Config
+from tests import scripts
+from tests.pages import ROOT, blocks
 
-LOOPS, GRAPHS, OPTIONS, FROM_MPI4PY = (
+LOOPS, GRAPHS, OPTIONS, FROM_MPI4PY, GRAPH_TUTORIAL = (
     (Path(__file__).resolve().parent.parent / "docs" / name).read_text(encoding="utf-8")
-    for name in ("loops.md", "graphs.md", "options.md", "from-mpi4py.md")
+    for name in ("loops.md", "graphs.md", "options.md", "from-mpi4py.md", "graph-tutorial.md")
 )
 
 
@@ -49,12 +53,40 @@ def test_the_guide_to_graphs_names_the_linkages_of_a_topology(topology, tasks):
     assert len(re.findall(r"`([-+\w]+)`", row[1])) >= min(len(topology.linkages(tasks)), 5)
 
 
-@pytest.mark.soak_except(0)
-@pytest.mark.parametrize("heading", ["# Graph programs", "## Neighbors"])
-def test_a_program_of_the_guide_to_graphs_prints_what_the_guide_shows(mpirun, heading):
-    section = GRAPHS[GRAPHS.index(heading) :]
-    done = mpirun.run(first_block(section, "python"), ranks=4)
-    assert done.stdout == first_block(section, "console").splitlines(keepends=True)[-1], done
+def changed(program, diff):
+    """Apply each hunk of a diff, as a reader would. Empty lines separate the hunks."""
+    for hunk in diff.split("\n\n"):
+        old, new = ("\n".join(line[1:] for line in hunk.splitlines() if line[0] != sign) for sign in "+-")
+        assert program.count(old) == 1, old
+        program = program.replace(old, new)
+    return program
+
+
+def in_one_process(program, directory):
+    script = directory / "program.py"
+    script.write_text(program, encoding="utf-8")
+    return subprocess.run([sys.executable, script], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+
+
+def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_after_its_changes(mpirun, tmp_path):
+    program = first_block(GRAPH_TUTORIAL, "python")
+    alone, killed, converged = re.findall(r"```console\n.*\n(?:taskgraph: .*\n)*([^`]*)```", GRAPH_TUTORIAL)
+    fault = re.search(r'TASKGRAPH_FAULTS="(.*)" mpirun -n 3 ', GRAPH_TUTORIAL)[1]
+    done = mpirun.run(program, ranks=3, env={"TASKGRAPH_FAULTS": fault})
+    assert "1 failure survived" in done.stderr, done
+    assert done.stdout == killed == alone == in_one_process(program, tmp_path), done
+    assert in_one_process(changed(program, first_block(GRAPH_TUTORIAL, "diff")), tmp_path) == converged
+
+
+@pytest.mark.soak
+def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(tmp_path):
+    page = ROOT / "docs" / "kinds.md"
+    shown = re.search(r"prints `(.*?)`", page.read_text(encoding="utf-8"))[1] + "\n"
+    graph, function, script = (block.code for block in blocks(page))
+    assert in_one_process(graph, tmp_path) == in_one_process(function, tmp_path) == shown
+    (tmp_path / "pi.py").write_text(script, encoding="utf-8")
+    done = scripts.run(tmp_path / "pi.py", ranks=4, faults="kill rank=1 step=500")
+    assert (done.status, done.stdout) == (0, shown), done
 
 
 @pytest.mark.soak_except(0)
@@ -66,10 +98,7 @@ def test_the_program_of_the_guide_to_loops_prints_what_the_guide_shows(mpirun, r
 
 @pytest.mark.soak
 def test_a_program_of_mpi4py_prints_the_same_after_the_changes_that_the_page_shows(mpirun):
-    program, changes = first_block(FROM_MPI4PY, "python"), first_block(FROM_MPI4PY, "diff")
-    ported = program
-    for old, new in re.findall(r"((?:^-.*\n)+)((?:^\+.*\n)+)", changes, re.MULTILINE):
-        assert old.replace("-", "", 1) in ported
-        ported = ported.replace(old.replace("-", "", 1), new.replace("+", "", 1))
+    program = first_block(FROM_MPI4PY, "python")
+    ported = changed(program, first_block(FROM_MPI4PY, "diff"))
     before, after = mpirun.run(program, ranks=4), mpirun.run(ported, ranks=4)
     assert before.stdout == after.stdout == first_block(FROM_MPI4PY, "console").partition("\n")[2], (before, after)

@@ -30,7 +30,8 @@ def navigation(readme: str) -> dict[str, list[tuple[str, str]]]:
 
 
 def _toctree(part: str, pages: list[tuple[str, str]]) -> str:
-    entries = "".join(f"{title} <{page}>\n" for title, page in pages)
+    # Sphinx shows the title of an entry as plain text, so Markdown's backticks would appear in the sidebar.
+    entries = "".join(f"{title.replace('`', '')} <{page}>\n" for title, page in pages)
     return f"\n```{{toctree}}\n:hidden:\n:caption: {part}\n\n{entries}```\n"
 
 
