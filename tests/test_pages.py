@@ -321,7 +321,7 @@ def test_the_reference_has_each_command_with_its_options_without_sphinx():
     shown = {
         command: sorted(re.findall(r"`(-[-\w]+)`", entry.partition("Options:")[2]))
         for entry in entries_of("docs/commands.md")
-        for command in re.findall(r"`(taskgraph(?: [a-z]+)+)", entry)
+        for command in re.findall(r"`(taskgraph(?: [a-z][-a-z]*)+)", entry)
     }
     assert shown == dict(commands_of(main))
 
