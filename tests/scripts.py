@@ -24,11 +24,11 @@ import os, signal, sys, time
 import numpy as np
 from mpi4py import MPI
 import taskgraph as tg
-from taskgraph.steps_loop import stride
+from taskgraph.protocol import loop_stride
 from taskgraph.protocol import pacing
 
 if "PACED" not in os.environ:
-    stride.GROWTH, pacing.WORK_PER_COST = 1, 0
+    loop_stride.GROWTH, pacing.WORK_PER_COST = 1, 0
 if "PLAIN" in os.environ:
     tg.steps = lambda *what, **options: (
         iter(range(10**9)) if not what else range(*what) if type(what[0]) is int else what[0]

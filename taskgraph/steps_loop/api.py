@@ -327,7 +327,7 @@ def resuming(**options: Any) -> bool:
     >>> results = h5py.File("results.h5", "a" if tg.resuming() else "w")  # doctest: +SKIP
     """
     if _process.session is not None:
-        return _process.session.has_resumed
+        return _process.session.state.has_resumed
     config = StepsJob(options, number_of_ranks()).config
     if _process.asked is None or _process.asked[0] != identity_of(config):
         _process.asked = identity_of(config), will_resume(config)

@@ -23,6 +23,8 @@ from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
 from taskgraph.outputs.relocation import Relocation
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
+from taskgraph.protocol.loop_stride import Stride
+from taskgraph.protocol.steps_actions import NextStep
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.clocks import is_name_of_time, is_reading, times_among
 from taskgraph.resume.divergence import Habits
@@ -38,7 +40,6 @@ from taskgraph.state.walk import Refused, Unkeepable
 from taskgraph.steps_loop.counters import Counter, in_nested_loops
 from taskgraph.steps_loop.items import Items
 from taskgraph.steps_loop.session import Session
-from taskgraph.steps_loop.stride import Stride
 from taskgraph.steps_loop.variables import Variables
 from taskgraph.steps_loop.working_directory import WorkingDirectory
 from taskgraph.system.invocation import moves_since
@@ -96,7 +97,7 @@ class Loop:
         self._keep, self._scratch, self._owners = keep, scratch, owners
         self._line, self._head = frame.f_lineno, frame.f_lasti
         self._place = len(session.marks)
-        outer = session.loops[-1] if session.loops else None
+        outer = session.progress.loops[-1] if session.progress.loops else None
         assert outer is None or isinstance(outer, Loop)
         self._outer: Loop | None = outer
         self._has_inner = self._is_over = False
@@ -117,7 +118,7 @@ class Loop:
             if session.marks[self._outer._place] is None:  # no restart could find the way to one of these steps
                 yield from self._plain_steps()
                 return
-        session.loops.append(self)
+        session.progress.loops.append(self)
         session.marks.append(None)
         try:
             items = self._begin()
@@ -132,28 +133,27 @@ class Loop:
             raise
         finally:
             del session.marks[self._place + 1 :]
-            session.last = session.loops[0].count
-            session.loops.remove(self)
-            session.files.written.is_listening = not session.loops
+            session.progress.last = session.progress.loops[0].count
+            session.progress.loops.remove(self)
+            session.files.written.is_listening = not session.progress.loops
 
     def _plain_steps(self) -> Iterator[Any]:
         session, count = self._session, self.count
-        session.plain.append(self.counter)
+        session.progress.plain.append(self.counter)
         try:
             for item in self._items.begin():
-                session.plain_steps += 1
+                session.progress.plain_steps += 1
                 yield item
                 count.step += 1
         finally:
-            session.plain = [one for one in session.plain if one is not self.counter]
+            session.progress.plain = [one for one in session.progress.plain if one is not self.counter]
 
     def _steps(self, items: Iterator[Any]) -> Iterator[Any]:
         count, stride, counter = self.count, self._stride, self._session.meetings.counter
         marks, place = self._session.marks, self._place
         while True:
             first, checks_step, self._checks_step = count.step, self._checks_step, False
-            if self._outer is None and (every := self._session.job.checkpoint_steps):
-                stride.end_within(every - first % every)
+            self._session.member.stride_begins(stride, self._step())
             self._note_progress(first, first + stride.left)
             for item in self._items.stride(items, stride.left):
                 counter[0] += 1
@@ -172,42 +172,36 @@ class Loop:
             if stride.left or self._items.ends_at(count.step):
                 stride.left = stride.left or 1
                 return
-            if self._meet() and self._has_inner and stride.steps == 1:
+            if self._end_stride() and self._has_inner:
                 with self._spending(self):
                     marks[place] = self._frozen()
 
     def _note_progress(self, reached: int, until: int) -> None:
         session = self._session
         if self._outer is None and session.saved is None:
-            session.files.note_progress((session.steps_before, reached), (session.steps_before, until))
+            before = session.progress.steps_before
+            session.files.note_progress((before, reached), (before, until))
 
     def _trace(self) -> None:
+        progress = self._session.progress
         trace.reached("state", self)
-        trace.reached("step", (self.count.step, self._session.steps_before + self._session.loops[0].count.step))
+        trace.reached("step", (self.count.step, progress.steps_before + progress.count.step))
         trace.reached("compute.begin", "step")
 
-    def _meet(self) -> bool:
-        """Meet the other ranks. Return whether the next step pays for saving the loops within it."""
-        session, stride = self._session, self._stride
-        if session.saved is not None:  # this loop runs again, on the way to the saved step
-            stride.left = stride.steps
-            return False
-        took_s = time.monotonic() - stride.began
-        pays = stride.pays_for_inner(took_s, session.loss_limit.period_s)
-        took_s, is_due, pays = session.meet(f"in {self._name}", took_s, pays_for_inner=pays)
-        if is_due:
-            self._measure()
-            session.take_boundary(self._take)
-            self._snapshot = session.repeated.to_note()
-            self._checks_step = self._snapshot is not None
-        if session.job.config.check is None:
-            stride.next(took_s, time.monotonic(), session.loss_limit.period_s)
-        else:
-            stride.left = 1
-        return pays
+    def _end_stride(self) -> bool:
+        """Report the end of a stride, and plan the next. Return whether the loops within its step are saved."""
+        session = self._session
+        session.end_stride(f"in {self._name}", self._stride, self._step(), self._take)
+        self._snapshot = session.repeated.to_note()
+        self._checks_step = self._snapshot is not None
+        return session.member.plan_stride(self._stride, time.monotonic())
+
+    def _step(self) -> NextStep:
+        return self._session.step(is_outermost=self._outer is None)
 
     @counts_as("saving")
-    def _measure(self) -> None:
+    def measure(self) -> None:
+        """Update the sizes of the variables, for the report."""
         if self._session.job.config.watch:
             with self._spending(None):
                 self._session.watched.sizes.update(self._state.sizes)
@@ -218,7 +212,7 @@ class Loop:
         began = time.monotonic()
         yield
         spent_s = time.monotonic() - began
-        self._session.spent_s += spent_s
+        self._session.member.time_spent(spent_s)
         if around is not None:
             around._stride.inner_s += spent_s
 
@@ -236,7 +230,7 @@ class Loop:
             self._directory = WorkingDirectory()
             nbytes = self._find_state()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
-        is_large = session.meet_at_start(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
+        is_large = session.begin_loop(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
             raise UsageError(f"the program comes to more loops than the first time, such as {self._name}; {_AFRESH}")
         items: Iterator[Any] | None
@@ -252,10 +246,7 @@ class Loop:
             items = self._items.begin()
             if saved is not None:  # it had no mark, so it runs again as a whole, with the loops within it
                 return items
-            take = self._as_made if is_large else self._take
-            if not self._place:
-                self._measure()
-                session.take_boundary(take)
+            session.begin_steps(self._as_made if is_large else self._take, is_first_loop=not self._place)
             with self._spending(self._outer):  # the first step may contain a loop
                 session.marks[self._place] = self._as_made() if is_large else self._frozen()
         self._stride.began = time.monotonic()
@@ -299,7 +290,7 @@ class Loop:
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
             at = "over" if mark.step is None else f"at step {mark.step}"
             raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
-        edit = self._session.edit
+        edit = self._session.state.edit
         is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
         has_iterator = bool(mark.iterator) and self._state.iterator is not None and not (is_other or other_ranks)
         if mark.iterator and not has_iterator:
@@ -355,7 +346,7 @@ class Loop:
         return "keep" if session.job.config.resume == "keep" else "refuse"
 
     def _restore_values(self, mark: Mark) -> None:
-        session, edit = self._session, self._session.edit
+        session, edit = self._session, self._session.state.edit
         start = Start.decode(mark.start)
         began, fresh = start.values or {}, Start.decode(self._start).values or {}
         steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)
@@ -391,15 +382,12 @@ class Loop:
 
     def _end(self) -> None:
         """Go on after the last step."""
-        session, saved = self._session, None
+        session = self._session
         can_go_on = self._items.can_go_on and self.count.step == self.count.steps
         self._is_over = True
         trace.reached("state", self)
-        if session.saved is None:
-            is_last, place = self._outer is None, f"at the end of {self._name}"
-            if session.meet(place, 0.0, needs_boundary=is_last or session.has_calls, is_last=is_last)[1]:
-                saved = session.take_boundary(lambda: self._take(is_over=not can_go_on), is_end=True)
-            self._note_progress(sys.maxsize - 1, sys.maxsize)  # the code after the loop is over when the next one is
+        saved = session.end_loop(f"at the end of {self._name}", self._step(), lambda: self._take(is_over=not can_go_on))
+        self._note_progress(sys.maxsize - 1, sys.maxsize)  # the code after the loop is over when the next one is
         self._note_end(saved, can_go_on=can_go_on)
 
     def _leave(self) -> None:
@@ -429,7 +417,7 @@ class Loop:
             mark, session.refusal = None, error
         if self._outer is None:
             session.note_end(mark and mark._replace(step=self.count.step), can_go_on=can_go_on)
-            session.steps_before += self.count.step
+            session.progress.steps_before += self.count.step
 
     @counts_as("saving")
     def _take(self, *, is_over: bool = False) -> Mark:
@@ -498,9 +486,9 @@ class Loop:
         """Return the task, and the step that comes next."""
         session = self._session
         where = f"step {self.count.step}"
-        if len(session.loops) > 1:
-            where = in_nested_loops([loop.counter for loop in session.loops], names_end=False)
-        where += f" (line {self._line}, after {session.steps_before} outer steps)" * (self._place > 0)
+        if len(session.progress.loops) > 1:
+            where = in_nested_loops([loop.counter for loop in session.progress.loops], names_end=False)
+        where += f" (line {self._line}, after {session.progress.steps_before} outer steps)" * (self._place > 0)
         return session.meetings.rank, f"{where}, the end" if self._is_over else where
 
     def samples(self) -> Mapping[str, Sample]:

@@ -14,6 +14,7 @@ import xxhash
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Rank
 from taskgraph.protocol.departures import RULE, Counters
+from taskgraph.protocol.steps_actions import StepsVote
 from taskgraph.state.directories import Files, Ranks
 from taskgraph.steps_loop.engine import Engine
 from taskgraph.system.rank_status import RankStatusTable
@@ -26,7 +27,9 @@ T = TypeVar("T")
 _STEPS, _MEETINGS, _LEFT, _LEFT_AFTER, _FUNCTION, _LINE, _LAST_EXIT = range(len(Counters._fields))
 _DEATH_S = 30.0
 _LAST_S = 600.0
-_NUMBERS, _TEXT = 7, 200
+# All meetings send as many numbers, so that ranks at different places still complete one and can name the mismatch.
+_NUMBERS = len(StepsVote._fields)
+_TEXT = 200
 
 
 class Meetings:
@@ -74,6 +77,10 @@ class Meetings:
             self._engine.raise_if_over()  # a signal may have ended it, in code that has dropped the SystemExit
             return list(numbers)
         return self._engine.call(lambda: self._meet(place, numbers))
+
+    def vote(self, place: str, vote: StepsVote) -> StepsVote:
+        """Wait for all ranks, and return the tally of their votes."""
+        return StepsVote.from_numbers(self.meet(place, *vote))
 
     def broadcast(self, text: str, root: int) -> str:
         """Return the string of one rank. All ranks call this."""

@@ -12,22 +12,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from enum import IntEnum
 from types import FrameType
 from typing import Any
 
 from taskgraph.checkpoints.stop_signals import TAKEN, StopSignals
+from taskgraph.protocol.steps_actions import Heard
 
 PATIENCE_S = 2.0
 """A handler waits at most so long for the end of a step."""
-
-
-class Heard(IntEnum):
-    """What a rank has to tell the others of signals. The highest value of all ranks counts."""
-
-    NOTHING = 0
-    WAITING = 1
-    HANDLED = 2
 
 
 class OwnHandlers:
@@ -40,8 +32,6 @@ class OwnHandlers:
 
     Attributes
     ----------
-    heard
-        What has happened since the ranks have last met.
     why
         Which signal came last.
     """
@@ -52,7 +42,7 @@ class OwnHandlers:
         self._timer: threading.Timer | None = None
         self._paused_until = 0.0
         self._has_left = False
-        self.heard, self.why = Heard.NOTHING, "the program has handled a signal"
+        self._heard, self.why = Heard.NOTHING, "the program has handled a signal"
 
     def install(self) -> None:
         """Wrap the handlers that the program has set since the last call."""
@@ -67,13 +57,18 @@ class OwnHandlers:
             return
         self.why = f"the program has handled {signal.Signals(number).name}"
         if self._timer is None and not self.is_paused:
-            self._waiting, self.heard = [call], Heard.WAITING
+            self._waiting, self._heard = [call], Heard.WAITING
             self._timer = threading.Timer(PATIENCE_S, signal.pthread_kill, [threading.get_ident(), number])
             self._timer.daemon = True
             self._timer.start()
             return
-        self._waiting, self.heard = self._waiting or [call], Heard.HANDLED
+        self._waiting, self._heard = self._waiting or [call], Heard.HANDLED
         self.deliver()
+
+    def take_heard(self) -> Heard:
+        """Return what has happened since the last call."""
+        heard, self._heard = self._heard, Heard.NOTHING
+        return heard
 
     @property
     def is_paused(self) -> bool:

@@ -15,7 +15,7 @@ STOPPING = """\
 import os, signal, time
 from taskgraph import trace
 from taskgraph.protocol import pacing
-from taskgraph.steps_loop import stride
+from taskgraph.protocol import loop_stride
 
 def stop(point, what):
     if point == "step" and what[0] >= 7 and "JOB_STOPS" in os.environ:
@@ -23,7 +23,7 @@ def stop(point, what):
             os.kill(os.getpid(), signal.SIGUSR1)
         time.sleep(0.7)
 
-trace.hook, stride.GROWTH, pacing.WORK_PER_COST = stop, 1, 0
+trace.hook, loop_stride.GROWTH, pacing.WORK_PER_COST = stop, 1, 0
 """
 
 

@@ -9,11 +9,10 @@ import sys
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.protocol import pacing
-from taskgraph.steps_loop import stride
+from taskgraph.protocol import loop_stride, pacing
 
 pacing.WORK_PER_COST = 2
-stride.MEETING_S = 0.05
+loop_stride.MEETING_S = 0.05
 
 
 def main(comm, steps=None):

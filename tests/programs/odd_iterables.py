@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph.steps_loop import stride
+from taskgraph.protocol import loop_stride
 
 MOST = 40
 WRAPPERS = {
@@ -162,7 +162,7 @@ def protected(source, growth):
     st.sampled_from([1, 2, 4]),
 )
 def compare(kind, count, length, wrapper, growth, factor):
-    stride.GROWTH = factor
+    loop_stride.GROWTH = factor
     Calls.take()
     expected = plain(make(kind, count, length, wrapper), growth), Calls.take()
     found = protected(make(kind, count, length, wrapper), growth), Calls.take()

@@ -113,8 +113,8 @@ class PlainComm:
 
 def signal_after(boundaries: int) -> None:
     """Let a job without MPI get SIGUSR1 at a certain step. One from outside would come at any step, or too late."""
+    from taskgraph.protocol import loop_stride
     from taskgraph.rank.alone import Alone
-    from taskgraph.steps_loop import stride
 
     begins, passed = Alone.begins, []
 
@@ -124,7 +124,7 @@ def signal_after(boundaries: int) -> None:
         passed.append(epoch)
         return begins(self, epoch, committed)
 
-    stride.GROWTH, Alone.begins = 1, counted
+    loop_stride.GROWTH, Alone.begins = 1, counted
     Alone.needs_boundary = lambda self: True
 
 
@@ -143,7 +143,7 @@ def repeat_a_step(folder: Path) -> None:
 
     def check_and_die(self, plain=loop.Loop._check_step):
         plain(self)
-        if not self._session.has_resumed and self._outer is None:
+        if not self._session.state.has_resumed and self._outer is None:
             while not list(folder.glob("saved/*/*/manifest")):  # the alarm ends this
                 time.sleep(0.01)
             os._exit(DIED)

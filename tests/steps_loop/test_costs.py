@@ -5,8 +5,8 @@ import textwrap
 
 import pytest
 
+from taskgraph.protocol.loop_stride import PLAIN_S, Stride
 from taskgraph.state.by_name import _may_be_read
-from taskgraph.steps_loop.stride import PLAIN_S, Stride
 from tests.scripts import run, write
 
 

@@ -14,8 +14,9 @@ from tests.state.test_enclosed import ENV, with_library
 
 # The only boundary after the first one is that before step 4, and the kill comes in step 6.
 SELDOM = """
-    from taskgraph.steps_loop.session import Session
-    Session._due_s = property(lambda self: 0 if self._count.step == 4 else 1e9)
+    from taskgraph.protocol.steps_member import StepsMember
+    from taskgraph.steps_loop import api
+    StepsMember.due_s = property(lambda self: 0 if api._process.session.progress.count.step == 4 else 1e9)
 """
 MOMENTUM = """
     import learn

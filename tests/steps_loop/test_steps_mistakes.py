@@ -15,7 +15,7 @@ OF_RANKS = {
         "with 5 steps, after 0 steps, and rank 1 is at the start of loop",
     ),
     "one rank breaks": (
-        "stride.GROWTH = 20\nfor step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break",
+        "loop_stride.GROWTH = 20\nfor step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break",
         "rank 1 is at the end of the program, and rank 0 has gone on to more steps",
     ),
     "one rank breaks, and goes on into a collective": (
@@ -23,7 +23,7 @@ OF_RANKS = {
         r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has gone on in it",
     ),
     "one rank returns while the other is in its next step": (
-        "stride.GROWTH = 20\ndef main():\n    for step in tg.steps(50):\n        comm.Barrier()\n"
+        "loop_stride.GROWTH = 20\ndef main():\n    for step in tg.steps(50):\n        comm.Barrier()\n"
         "        if step == 3 and comm.rank: return\nmain()\ncomm.recv()",
         r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has gone on in it",
     ),
