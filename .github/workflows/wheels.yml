@@ -1,9 +1,10 @@
-# Build and test the wheels. Those of a published release are attached to it, with the source distribution.
+# Build and test the wheels. For a tag, attach them and the source distribution to a draft release,
+# which a maintainer then publishes: an immutable release accepts no files once it is published.
 name: wheels
 
 on:
-  release:
-    types: [published]
+  push:
+    tags: ["v*"]
   workflow_dispatch:
 
 permissions:
@@ -21,16 +22,18 @@ jobs:
     env:
       PYTHONS: ${{ matrix.python }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make wheels
       - run: make wheel-test
       - run: make pythons-test
-      - uses: actions/upload-artifact@v4
+        env:
+          PIP_CONSTRAINT: buildsystem/constraints.txt
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}-${{ matrix.python }}
           path: dist/*.whl
@@ -40,28 +43,32 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: pipx run build --sdist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: source
           path: dist/*.tar.gz
           if-no-files-found: error
 
   attach:
-    if: github.event_name == 'release'
+    if: github.ref_type == 'tag'
     needs: [wheel, source]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: dist
           merge-multiple: true
-      - run: gh release upload "$GITHUB_REF_NAME" dist/* --repo "$GITHUB_REPOSITORY" --clobber
+      - run: |
+          gh release view "$GITHUB_REF_NAME" ||
+            gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$GITHUB_REF_NAME" --notes ""
+          gh release upload "$GITHUB_REF_NAME" dist/* --clobber
         env:
           GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
