@@ -13,18 +13,18 @@ log = logging.getLogger(__name__)
 
 
 class Batching(NamedTuple):
-    """How a loader deals the samples of an epoch to the ranks.
+    """How a loader distributes an epoch's samples over the ranks.
 
-    After ``n`` steps the ranks together have had the first ``n * samples`` of one sequence.
+    After ``n`` steps the ranks together have consumed the first ``n * samples`` of one sequence.
 
     Attributes
     ----------
     samples
-        The global batch. 0: there is no such sequence, as when each rank has data of its own.
+        The global batch size, or 0 if there is no such sequence, as when each rank has its own data.
     steps, total
-        The number of steps of an epoch, and that of its samples.
+        The number of steps and of samples in an epoch.
     order
-        A text that is the same for two loaders if they have the same sequence in the same epoch.
+        A string that is the same for two loaders if they have the same sequence in the same epoch.
     """
 
     samples: int = 0

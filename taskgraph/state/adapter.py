@@ -91,7 +91,7 @@ class Adapter(NamedTuple):
 
 
 class Generators(Protocol):
-    """The global generator of random numbers of a library."""
+    """A library's global random number generator."""
 
     def objects(self) -> dict[str, object]:
         """Return the objects by which the program may refer to it, by path."""
@@ -148,7 +148,7 @@ class SharedMemory(Protocol):
 
 
 class Cursor(Protocol):
-    """Saves where a loop over `taskgraph.steps` is in an iterable, so that a resume draws no item again."""
+    """Saves a `taskgraph.steps` loop's position in an iterable, so that a resume does not fetch items again."""
 
     def place(self, items: Iterator[Any]) -> bytes:
         """Return where the iterator of the loop is."""
@@ -158,7 +158,7 @@ class Cursor(Protocol):
 
 
 class Cause(Enum):
-    """What has failed when a library raises an exception, if it is not the program. The surest comes first."""
+    """The cause of a library's exception, if it is not the program. Members are ordered from most to least certain."""
 
     DEVICE = auto()
     """A device of this host."""
@@ -172,14 +172,14 @@ class OpenFile(NamedTuple):
     Attributes
     ----------
     flush
-        Completes the file for a boundary, and returns what `reopen` needs. A `UsageError` puts the boundary off.
+        Flushes the file for a snapshot, and returns what `reopen` needs. Raising `UsageError` postpones the snapshot.
     is_log
         Whether it only grows, so that it can be cut to an earlier size.
     close, reopen
-        Called before and after the file goes back. The latter gets the path that the file had at the boundary, and
-        what `flush` has returned there.
+        Called before and after the file is rolled back. `reopen` gets the file's path at the snapshot, and what `flush`
+        returned then.
     needs_inode
-        Whether the library cannot let go of the file, so that its content has to go back in place.
+        Whether the library cannot close the file, so that it must be rolled back in place.
     """
 
     path: str
@@ -199,7 +199,7 @@ def instances_of(cls: type) -> list[Any]:
 
 
 class Tracker(Protocol):
-    """The run that a library such as a tracker of experiments has open."""
+    """The open run of an experiment tracker or similar library."""
 
     def current(self) -> str | None:
         """Return the id of the run."""
@@ -404,7 +404,7 @@ adapter_of = PerType(_adapter_of)
 
 
 def within(package: str) -> Callable[[type], bool]:
-    """Return a function that accepts the classes of the modules within a package."""
+    """Return a predicate that is true for classes defined in the modules of a package."""
     return lambda cls: str(cls.__module__).startswith(f"{package}.")
 
 

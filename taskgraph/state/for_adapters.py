@@ -70,37 +70,39 @@ def declare(
     shared: Callable[[Any, Iterable[object]], Iterable[object]] | None = None,
     steps_only: bool = False,
 ) -> None:
-    """Say what is special about objects that need no ``save=`` and ``restore=``.
+    """Declare special handling for objects that do not need ``save=`` and ``restore=``.
 
-    `taskgraph.register` comes first. Otherwise one declaration counts for a class, with all of its arguments.
+    `taskgraph.register` takes precedence. Otherwise exactly one declaration applies to a class; declarations are not
+    merged.
 
     Parameters
     ----------
     classes
-        The full name of a class, which stands for its subclasses too, or a function that accepts classes.
+        The full name of a class (subclasses are included), or a predicate on classes.
     handle
-        The objects stand for something outside of the program, as a communicator does, and the code before the loop
-        makes them again. Only for `taskgraph.steps`.
+        The objects are handles to something outside the program, like a communicator, and the code before the loop
+        recreates them. Only for `taskgraph.steps`.
     constant
-        The objects that the code before the loop has made stay as they are.
+        Objects created by the code before the loop are left unchanged.
     caller
         The objects only call functions of the program, as a compiled wrapper does.
     kind
-        Says which other objects one refers to, and how it is saved and restored in place.
+        A `Kind` that lists the objects an instance references, and saves and restores the instance in place.
     outside
-        The same for one that only a module leads to, and that would be pickled anywhere else.
+        Like `kind`, for instances that are reachable only from a module. Other instances are pickled.
     whole
-        The objects are pickled with all that they refer to, and not compared: no two pickles of them are the same.
+        The objects are pickled with everything they reference. They are not compared, because their pickles are never
+        identical.
     by_attributes
-        The attributes of an object restore it, although its class has ``__setstate__``.
+        Restore an object from its attributes, even though its class defines ``__setstate__``.
     restored
-        False: what an object leads to is restored, but not the object itself.
+        If False, restore what the object references, but not the object itself.
     reduce, reduce_state
-        ``reduce(obj)`` takes the place of a ``__reduce__`` that loses something. None: the object's own one serves.
-        It raises `CannotCopy`, with what to write instead, if no copy would be right. `reduce_state` counts only in
-        a snapshot, and not in a message or a result.
+        ``reduce(obj)`` replaces a ``__reduce__`` that loses state; None means that the object's own is used. If no copy
+        would be correct, it raises `CannotCopy` with a remedy. `reduce_state` applies only to snapshots, not to
+        messages or results.
     refuse
-        ``refuse(obj)`` returns what the object is and what to write instead, or None if it can be kept.
+        ``refuse(obj)`` returns a description of the object and a remedy, or None if it can be saved.
     lacks_position
         ``lacks_position(obj)`` returns why a loop cannot resume from the ``state_dict`` of this iterable, or None.
     state_dict
@@ -108,19 +110,19 @@ def declare(
     numbers
         How to read the data of a tensor or a table.
     growth
-        ``growth(obj)`` returns how many bytes it gains in the next step, as a new optimizer does.
+        ``growth(obj)`` returns how many bytes the object will grow in the next step, like a new optimizer.
     shared
-        ``shared(obj, objects)`` returns the arrays and tensors that all ranks have the same values in because of this
-        object, such as the parameters of a replicated model, and the objects whose `growth` is of that kind. `objects`
-        are all that the loop has begun with. Under `taskgraph.steps` a host stores these once, and they are not sent
-        to backups. Digests decide, so a difference only costs time.
+        ``shared(obj, objects)`` returns the arrays and tensors that this object keeps identical on all ranks, such as a
+        replicated model's parameters, and the objects whose `growth` is also identical. `objects` are all objects at
+        the start of the loop. Under `taskgraph.steps`, each host stores them once and they are not sent to backups.
+        They are compared by digest, so a difference only costs time.
     steps_only
-        `taskgraph.run` does without this declaration.
+        If True, `taskgraph.run` ignores this declaration.
 
     Raises
     ------
     UsageError
-        The arguments do not fit together.
+        The arguments are inconsistent.
     """
     if not isinstance(classes, str) and (isinstance(classes, type) or not callable(classes)):
         raise UsageError(f"declare({classes!r:.60}): give the name of the class with its module: 'package.Class'")
@@ -163,12 +165,12 @@ def declare(
 def declare_parts(name: str, parts: Callable[[Any], Iterable[object]]) -> None:
     """Name the objects that ``save=`` of a registered class includes, such as the layers of a model.
 
-    The attributes that a program adds to a registered object are saved too. Those that hold such parts are not.
+    The attributes that a program adds to a registered object are saved too, unless they hold such parts.
 
     Parameters
     ----------
     name
-        The full name of the class, which stands for its subclasses too.
+        The full name of the class. Subclasses are included.
     parts
         ``parts(obj)`` returns them, in the same order in each process.
     """
@@ -183,7 +185,7 @@ def declare_package(
     restores_in_place: bool = False,
     compiles: bool = False,
 ) -> None:
-    """Say what is special about a package, or about one of its modules.
+    """Declare special handling for a package or one of its modules.
 
     Parameters
     ----------
@@ -192,8 +194,8 @@ def declare_package(
     has_own_files
         The files that it opens, such as a cache, are neither inputs nor outputs of the program.
     shows_progress
-        Its generators only pass on their items, so they may stand between a loop and its steps. False says that
-        this does not hold for one module of such a package.
+        Its generators only pass items through, so they may wrap `taskgraph.steps`. Pass False to exempt one module of
+        such a package.
     restores_in_place
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
     compiles
@@ -210,28 +212,28 @@ def declare_package(
 
 
 def register_files(find: Callable[[], Iterable[OpenFile]]) -> None:
-    """Let the files that a library holds open go back with the variables of `taskgraph.steps`.
+    """Roll back a library's open files together with the variables of `taskgraph.steps`.
 
     Parameters
     ----------
     find
-        Returns those that are open for writing now, in the same order on all ranks.
+        Returns the files that are currently open for writing, in the same order on all ranks.
     """
     libraries.open_files.append(find)
 
 
 def register_tracker(name: str, tracker: Tracker) -> None:
-    """Let a job with `taskgraph.steps` go on in the same run of a tracker of experiments. Checkpoints have `name`."""
+    """Make a resumed `taskgraph.steps` job continue an experiment tracker's run, saved under `name` in checkpoints."""
     libraries.trackers[name] = tracker
 
 
 def register_holding(name: str, holding: Holding) -> None:
-    """Let the objects that a library holds for the program count as its variables. Checkpoints have `name`."""
+    """Treat objects that a library holds for the program as variables, saved under `name` in checkpoints."""
     libraries.holdings[name] = holding
 
 
 def register_generators(name: str, generators: Generators) -> None:
-    """Save the global generators of random numbers of a library. Checkpoints have `name`."""
+    """Save a library's global random number generators, under `name` in checkpoints."""
     libraries.generators[name] = generators
 
 
@@ -241,16 +243,16 @@ def register_arrays(
     uses_devices: Callable[[], bool] | None = None,
     fault: Callable[[BaseException], Cause | None] | None = None,
 ) -> None:
-    """Say what holds for all arrays of a library.
+    """Declare properties that apply to all of a library's arrays.
 
     Parameters
     ----------
     shared_memory
-        Is called for each pickle, with the arrays that the code before the loop makes too.
+        Called for each pickle, with the arrays that the code before the loop also creates.
     uses_devices
         Returns whether this process computes on devices, which ranks cannot share.
     fault
-        Returns what has failed, given an exception. None: the program, for all that the library knows.
+        Returns the cause of an exception, or None if the library attributes it to the program.
     """
     libraries.shared_memory += [shared_memory] if shared_memory else []
     libraries.uses_devices += [uses_devices] if uses_devices else []
@@ -258,12 +260,12 @@ def register_arrays(
 
 
 def register_cursor(find: Callable[[Iterable[Any]], Cursor | None]) -> None:
-    """Let loops resume in the iterables of a library. `find` gets that of a loop, and returns None for any other."""
+    """Let loops resume inside a library's iterables. `find` gets a loop's iterable, and returns a `Cursor` or None."""
     libraries.cursors.append(find)
 
 
 def register_batching(find: Callable[[Any], Any]) -> None:
-    """Let the epochs of a loader go on with another number of ranks.
+    """Let a data loader's epoch continue on a different number of ranks.
 
     `find` gets the iterable of a loop, and the objects within it. It returns the `Batching` of a loader, and None for
     any other object.
@@ -280,12 +282,12 @@ def lacks_position(iterable: object) -> str | None:
 def register_thread_generators(
     *, memory: Callable[[], dict[str, ctypes.Array[Any]]], seed: Callable[[bytes], None]
 ) -> None:
-    """Save the generators of random numbers that a compiled library has for each thread.
+    """Save a compiled library's thread-local random number generators.
 
     Parameters
     ----------
     memory
-        Returns the memory of those of the calling thread, by names that checkpoints contain.
+        Returns the memory of the calling thread's generators, keyed by their names in checkpoints.
     seed
         Seeds them from 64 bytes. `taskgraph.run` calls it in the thread of each task.
     """
@@ -295,7 +297,7 @@ def register_thread_generators(
 
 @contextmanager
 def without_drawing() -> Iterator[None]:
-    """Leave the global generators of random numbers as they were, whatever is drawn within this context."""
+    """Restore the global random number generators when this context exits."""
     before = random_state.take()
     try:
         yield
@@ -304,7 +306,7 @@ def without_drawing() -> Iterator[None]:
 
 
 def not_protected(subject: str, why: str, remedy: str) -> None:
-    """Let a job with `taskgraph.steps` say ``NOT PROTECTED: {subject} is {why}. {remedy}``, once for a subject."""
+    """Make a `taskgraph.steps` job report ``NOT PROTECTED: {subject} is {why}. {remedy}``, once per subject."""
     note_gap(Gap(subject, why, remedy))
 
 
@@ -334,7 +336,7 @@ def wrap(obj: object, name: str, wrapper: Callable[..., Any]) -> None:
 
 @contextmanager
 def wrapped(obj: object, **wrappers: Callable[..., Any]) -> Iterator[None]:
-    """Replace methods in this way for a while."""
+    """Replace methods as `wrap` does, for the duration of this context."""
     own = {name: vars(obj)[name] for name in wrappers if name in vars(obj)}
     for name, wrapper in wrappers.items():
         wrap(obj, name, wrapper)

@@ -35,22 +35,23 @@ DeclaredRule: TypeAlias = Rule | Literal["same", "schedule", "mean"]
 
 
 def split(axis: int = 0, *, ghosts: int = 0) -> Split:
-    """Say that the ranks have consecutive slabs of one array, in the order of their numbers.
+    """Declare that the ranks hold consecutive slices of one array, in rank order.
 
-    This is a rule for ``other_ranks=`` of `steps`. A new rank gets a slab of the shape that its code before the loop
-    makes. If that makes none, the slabs are as equal as possible.
+    Use it as a rule in ``other_ranks=`` of `steps`. Each new rank gets a slice with the shape that its code before the
+    loop creates. If that code creates no array, the slices are as equal as possible.
 
     Parameters
     ----------
     axis
-        The axis along which the array is cut.
+        The axis along which the array is partitioned.
     ghosts
-        How many layers a slab has of each neighbor. The outer layers of the first and the last slab stay.
+        The number of ghost layers that each slice has from each neighbor. The outer layers of the first and last slice
+        are preserved.
 
     Raises
     ------
     UsageError
-        An argument is no integer, or `ghosts` is negative.
+        An argument is not an integer, or `ghosts` is negative.
 
     Examples
     --------

@@ -131,7 +131,7 @@ _own_work: set[int] = set()
 
 @contextmanager
 def own_work() -> Iterator[None]:
-    """Let what this thread does within the context, such as reading a file, not count as work of the program."""
+    """Attribute this thread's actions inside the context, such as reading a file, to taskgraph and not the program."""
     thread = threading.get_ident()
     is_first = thread not in _own_work
     _own_work.add(thread)

@@ -42,13 +42,13 @@ _GLOBAL = "the state "
 
 
 class Marker(Protocol):
-    """One call of a library that makes steps. ``steps(n)`` of ``protect=`` returns it, for `n` steps or for None.
+    """Marks the steps of one library call. A ``protect=`` function gets it from ``steps(n)``, where `n` may be None.
 
-    It is an iterator over the numbers of the steps, and a context around the call. The first `next` restores the
-    state, and returns the step to begin with; the iterator is empty if the call had ended. Each further `next` belongs
-    between two steps, on all ranks, and may take a snapshot. The end of the context ends the last step.
-    ``steps(n, callbacks=callbacks)`` adds state that no variable leads to, under any names. With
-    ``steps(n, "epoch")``, messages call a step so if the call lies within a loop of the program.
+    It is both an iterator over step numbers and a context manager around the call. The first `next` restores the state
+    and returns the step to start from; the iterator is empty if the call had already finished. All ranks must call each
+    further `next` between two steps, and it may take a snapshot. Leaving the context ends the last step.
+    Keyword arguments, as in ``steps(n, callbacks=callbacks)``, add state that no variable references. ``steps(n,
+    "epoch")`` sets the name that messages use for a step if the call is nested in a loop of the program.
 
     Examples
     --------
@@ -87,37 +87,38 @@ def register(
     protect: Callable[[T, Callable[..., Marker]], object] | None = None,
     steps_only: bool = False,
 ) -> None:
-    """Say how the objects of a class, and of its subclasses, are saved and restored.
+    """Define how instances of a class and its subclasses are saved and restored.
 
-    taskgraph then does not look into them, and does not refuse them. Call this before the job starts.
+    taskgraph then neither inspects nor rejects them. Call this before the job starts.
 
     Parameters
     ----------
     cls
-        The class, or its full name, as in ``"package.module.Solver"``. Nothing is imported for a name.
+        The class, or its full name, as in ``"package.module.Solver"``. Passing a name imports nothing.
     save
-        ``save(obj)`` returns all that may change in the object, as anything that can be pickled. It need not copy.
+        ``save(obj)`` returns the object's mutable state as any picklable value. It need not make a copy.
     restore
-        ``restore(obj, state)`` gives such a state to an object that the code before the loop has made.
+        ``restore(obj, state)`` loads such a state into an object created by the code before the loop.
     make
-        ``make(state)`` returns a new object. It is needed for objects that the loop itself makes. Without `restore`,
-        each object is replaced by a new one. With `scratch` it is called without an argument.
+        ``make(state)`` returns a new object, and is required for objects that the loop itself creates. Without
+        `restore`, every object is replaced by a new one. With `scratch`, it is called without arguments.
     scratch
-        The result does not depend on what the objects contain, so they are not restored.
+        If True, the result does not depend on the objects' contents, so they are not restored.
     write, read
-        In place of `save` and `restore`, for a library that has checkpoint files of its own. ``write(obj, directory)``
-        writes files into an empty directory in memory, and ``read(obj, directory)`` finds them there. The directory is
-        a `Path`, and exists only during the call.
+        An alternative to `save` and `restore` for libraries with their own checkpoint files. ``write(obj, directory)``
+        writes files into an empty in-memory directory, and ``read(obj, directory)`` reads them back. The directory is a
+        `Path` that exists only during the call.
     collective
-        All ranks call `write` together, and `read` too. Those of a host share the directory, and `read` finds the
-        files of all hosts. Only for `taskgraph.steps`.
+        If True, all ranks call `write` and `read` together. The ranks of a host share the directory, and `read` sees
+        the files of all hosts. Only for `taskgraph.steps`.
     covers
-        Names of packages. Their objects that an object leads to are saved with it, and are left alone otherwise. Only
-        for `taskgraph.steps`.
+        Names of packages. Objects from these packages that are reachable from a registered object are considered part
+        of its saved state, and are not handled separately. Only for `taskgraph.steps`.
     protect
-        ``protect(obj, steps)`` is what `taskgraph.protect` calls. It makes the library mark its steps: see `Marker`.
+        ``protect(obj, steps)`` is called by `taskgraph.protect` to make the library mark its steps. See `Marker`.
     steps_only
-        `taskgraph.run` does without these functions: the objects are bound to the processes that have made them.
+        If True, `taskgraph.run` ignores this registration, because the objects are bound to the process that created
+        them.
 
     Raises
     ------
@@ -173,24 +174,25 @@ def _by_state(cls: type | str, name: str, save: Any, restore: Any, make: Any, sc
 
 
 def register_global(name: str, *, save: Callable[[], Any], restore: Callable[[Any], object]) -> None:
-    """Say how to save and restore a state that no variable leads to, such as the generator of a compiled library.
+    """Define how to save and restore state that no variable references, such as a compiled library's random state.
 
-    Each task has its own. It begins with the state that the script has when it calls `taskgraph.run`.
+    Each task has its own copy, which starts from the script's state at the call of `taskgraph.run`.
 
     Parameters
     ----------
     name
-        Names the state in checkpoints and messages. Another call with the same name replaces the functions. With the
-        name of a shared object of the program, such as ``"solver.so"``, they stand for all its static variables.
+        Identifies the state in checkpoints and messages. Registering the same name again replaces the functions. If it
+        is the name of one of the program's shared objects, such as ``"solver.so"``, the functions are responsible for
+        all of its static variables.
     save
-        ``save()`` returns the state, as anything that can be pickled.
+        ``save()`` returns the state as any picklable value.
     restore
         ``restore(state)`` sets it.
 
     Raises
     ------
     UsageError
-        The name is no text, or a function does not take these arguments.
+        The name is not a string, or a function has the wrong signature.
     """
     call = f"tg.register_global({name!r})"
     if not isinstance(name, str) or not name:
@@ -209,15 +211,15 @@ def is_registered(name: str) -> bool:
 
 
 def scratch(obj: T) -> T:
-    """Say that the result does not depend on what an object contains, and return the object.
+    """Declare that the result does not depend on an object's contents, and return the object.
 
-    It is neither saved nor refused. After a failure the loop finds it as the code before the loop has made it. The
-    tasks of a process share one at module level.
+    The object is neither saved nor rejected. After a failure, it has the value that the code before the loop gives it.
+    A module-level scratch object is shared by all tasks of a process.
 
     Raises
     ------
     UsageError
-        The object is a number, a text or a class, which equal ones cannot be told from.
+        The object is a number, a string or a class, which cannot be distinguished from equal values elsewhere.
 
     Examples
     --------

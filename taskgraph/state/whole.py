@@ -56,7 +56,7 @@ def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, .
 
 
 def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda _: False) -> tuple[Any, ...] | None:
-    """Do the same for any class. None: an attribute cannot be copied."""
+    """Reduce an object of any class to its attributes for pickling. Return None if an attribute cannot be copied."""
     cls = type(value)
     if any(_cannot_be_copied(one) for one in attributes_of(value).values() if not is_known(one)):
         return None

@@ -153,28 +153,28 @@ def steps(
 def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> Steps[Any]:
     """Protect a loop of any MPI or PyTorch program: write ``for step in tg.steps(n)`` in place of ``range(n)``.
 
-    Between two steps the variables of the program are saved. After a failure ``taskgraph run`` starts all ranks again:
-    the code before the loop runs as it did, the variables get their saved values, and the loop goes on. All ranks must
-    make the same number of steps, and no message may be on its way from one step into the next.
+    The program's variables are saved between steps. After a failure, ``taskgraph run`` restarts all ranks, the code
+    before the loop runs again, the variables are restored, and the loop resumes. All ranks must run the same number of
+    steps, and every message must be received in the step that sent it.
 
     Parameters
     ----------
     *what
-        The arguments of `range`; or any iterable, such as a `DataLoader`; or nothing, to count until ``break``.
+        The arguments of `range`, or any iterable such as a `DataLoader`. Without arguments, count until ``break``.
     keep
-        Save only these objects, the variables that are numbers or texts, and the generators of random numbers.
+        Save only these objects, number and string variables, and the random number generators.
     scratch
-        The names of variables that are not saved: they have the value that the code before the loop gives them.
+        Names of variables not to save. After a failure they keep the value that the code before the loop gives them.
     **options
-        The options of `taskgraph.Job`, such as `checkpoint`, and its `name`, by default that of the script. The first
-        loop of a program takes them. ``other_ranks=True`` lets the job resume on another number of ranks. A dictionary
-        does too, and gives values their rules by name: a `split`, ``"sum"``, ``"rank 0"``, ``"own"``, ``"anew"``, or a
-        function that gets the list of all old values and returns that of this rank.
+        The options of `taskgraph.Job`, such as `checkpoint` and `name` (by default the script's name). Pass them to the
+        program's first loop. ``other_ranks=True`` lets the job resume on a different number of ranks. So does a
+        dictionary that maps names to redistribution rules: a `split`, ``"sum"``, ``"rank 0"``, ``"own"``, ``"anew"``,
+        or a function that takes the list of all old ranks' values and returns this rank's value.
 
     Raises
     ------
     UsageError
-        An argument is wrong, or the loop has an object that cannot be kept.
+        An argument is invalid, or the loop uses an object that cannot be saved.
     SystemExit
         The job has ended: it was stopped with a checkpoint (status 75), or another rank has failed. With
         ``resume="idempotent"`` it had finished before (status 0).
@@ -251,22 +251,22 @@ class _Marker:
 
 
 def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> T:
-    """Protect the loop that an object of a library runs, such as a trainer or a simulation, and return the object.
+    """Protect the loop inside a library object, such as a trainer or a simulation, and return the object.
 
-    It is the same job as with `steps`. After a failure the script runs again, and the call of the library makes only
-    the steps that remain.
+    The job behaves as with `steps`. After a failure the script runs again, and the library call performs only the
+    remaining steps.
 
     Parameters
     ----------
     obj
-        An object of a class that has an adapter, or that `taskgraph.register` was given with ``protect=``.
+        An object whose class has an adapter, or was passed to `taskgraph.register` with ``protect=``.
     keep, scratch, **options
         As for `steps`.
 
     Raises
     ------
     UsageError
-        taskgraph does not know how the object makes its steps, or an argument is wrong.
+        No adapter knows the object's loop, or an argument is invalid.
 
     Examples
     --------
@@ -315,12 +315,12 @@ time, or teach it:
 
 
 def resuming(**options: Any) -> bool:
-    """Return whether the first loop over `steps` goes on from a saved state. Each rank may ask by itself.
+    """Return whether the first loop over `steps` will resume from a saved state. This is not a collective call.
 
     Parameters
     ----------
     **options
-        The `name`, `checkpoint` and `resume` that `steps` gets, if it gets any.
+        The same `name`, `checkpoint` and `resume` that you pass to `steps`, if any.
 
     Examples
     --------
@@ -336,10 +336,11 @@ def resuming(**options: Any) -> bool:
 
 
 def on_commit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
-    """Call a function once the current step of a loop over `steps` can no longer be undone.
+    """Defer a call until the current step of a loop over `steps` can no longer be rolled back.
 
-    Use it for what a step must not do twice, such as to append to a file. The arguments are copied now. All calls are
-    made before the code behind an exhausted loop runs, and after ``break`` when the program ends.
+    Use it for side effects that must not be repeated, such as appending to a file. The arguments are copied
+    immediately. If the loop runs to its end, all pending calls are made before the code after it. After a ``break``,
+    they are made when the program ends.
 
     Parameters
     ----------
