@@ -9,7 +9,14 @@ import numpy as np
 import taskgraph as tg
 
 CASE, LAST = sys.argv[1], 20
-MARK = Path("task 1 is ahead")
+LEVEL, AHEAD = Path("task 1 is level"), Path("task 1 is ahead")
+
+
+def wait_for(mark, limit_s):
+    deadline = time.monotonic() + limit_s
+    while not mark.exists() and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return mark.exists()
 
 
 class Counter(tg.Task):
@@ -29,9 +36,9 @@ class Counter(tg.Task):
             self.ctx.on_commit(print, "committed", self.ctx.epoch)
         if self.ctx.epoch != LAST:
             return
-        deadline = time.monotonic() + (1 if CASE in ("all shut down", "unprotected") else 30)
-        while not MARK.exists() and time.monotonic() < deadline:
-            time.sleep(0.01)
+        may_run_ahead = CASE not in ("all shut down", "unprotected")
+        assert wait_for(LEVEL, 30)
+        assert wait_for(AHEAD, 30 if may_run_ahead else 1) == may_run_ahead
         if CASE == "errors":
             raise ValueError("the earlier error")
         if CASE not in ("unheard", "never sent"):
@@ -43,8 +50,10 @@ class Counter(tg.Task):
             out.put(None)
         if self.ctx.epoch == LAST and CASE == "all shut down":
             self.ctx.shutdown(1)
+        if self.ctx.epoch == LAST:
+            LEVEL.touch()
         if self.ctx.epoch == LAST + 1:
-            MARK.touch()
+            AHEAD.touch()
             if CASE == "errors":
                 raise ValueError("the later error")
             if CASE == "shutdown":
