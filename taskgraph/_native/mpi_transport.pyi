@@ -11,8 +11,9 @@ from typing import Any, Protocol, final
 
 import numpy as np
 
-from taskgraph._native.channel import EpochRunner, Port, Pump
+from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.committer import Committer
+from taskgraph._native.mpi_sender import MpiSender
 from taskgraph.ids import Generation, Rank
 
 class _Codec(Protocol):
@@ -38,24 +39,17 @@ class Peer(Port):
         """The rank at the other end."""
 
 @final
-class MpiTransport(Pump):
+class MpiTransport(MpiSender):
     on_idle: Callable[[], None] | None
     """Called when a wait has lasted for `idle_s` seconds. It is called once, and then set to None."""
 
     urgent: Collection[int]
     """Topics of control messages that are delivered in every generation."""
 
-    streams_copies: bool
-    """Whether long copies of snapshots travel in pieces that other messages pass."""
-
     @property
     def moves_in_background(self) -> bool: ...
     @property
     def is_receiving(self) -> bool: ...
-    @property
-    def generation(self) -> Generation:
-        """The generation of this rank. It is sent with every message. Only messages of the same one are delivered."""
-
     def __init__(
         self,
         comm: int,
@@ -67,11 +61,7 @@ class MpiTransport(Pump):
         doze_s: float,
         idle_s: float = 0.02,
     ) -> None: ...
-    def send_control(self, peer: Rank, topic: int, epoch: int, data: bytes) -> int: ...
     def send_bulk(self, peer: Rank, topic: int, frames: list[Any]) -> None: ...
-    def send_copy(self, peer: Rank, frames: list[Any]) -> int:
-        """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""
-
     def finish_sends(self) -> None: ...
     def finish_copies(self) -> None: ...
     def serve(self) -> bool: ...

@@ -1,10 +1,6 @@
 """The transport: the messages that one rank sends to others and receives from them over MPI.
 
-A message is one eager send of header and payload, or, above `EAGER_BYTES`, a header followed by the payload. A payload
-of up to `PIECEWISE_BYTES` is sent in eager pieces: above 4016 bytes Open MPI starts with a handshake, which takes 2 us,
-and a piece takes 0.6 us. A longer payload is copied and sent piece by piece: the receiver gets one piece while the next
-one is copied. Short values for one rank may share a message (`Peer.send_soon`), and a long copy of a snapshot may
-travel in pieces that other messages pass (`streams`).
+This module receives, waits and notices deaths. Its base class turns values into MPI messages (`mpi_sender`).
 
 MPI keeps the order of messages between two ranks, so a payload needs no id: the receiver posts the receive for it after
 it has read the header. For each peer one receive for headers is always open when this rank polls. The header contains
@@ -27,41 +23,34 @@ nobody. So the receiver reports how many messages it has received, and a sender 
 """
 
 from cpython.exc cimport PyErr_CheckSignals
-from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.ref cimport Py_DECREF
 from libc.stdint cimport int64_t, uint32_t, uint64_t, uintptr_t
-from libc.stdlib cimport calloc, free, malloc
-from libc.string cimport memcpy, memmove, memset
+from libc.stdlib cimport free, malloc
+from libc.string cimport memcpy
 cimport numpy as cnp
 from numpy cimport ndarray
 from posix.time cimport nanosleep, timespec
 
-from taskgraph._native.channel cimport EpochRunner, Port, Pump
+from taskgraph._native.channel cimport EpochRunner, Port
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.committer cimport Committer
 from taskgraph._native.message cimport (
-    ARRAY, BATCH, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT,
-    PIECEMEAL, PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, copied, describe, empty, empty_bytes, fits,
-    head_bytes, Header, is_plain, Kind, lead_bytes,
+    ARRAY, BATCH, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL,
+    PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, empty, empty_bytes, fits, head_bytes, Header, lead_bytes,
 )
+from taskgraph._native.mpi_sender cimport MESSAGE, PAYLOAD, MpiSender, Traffic, error_text, padded, piece_bytes
 from taskgraph._native.mpih cimport (
-    MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel, MPI_Comm,
-    MPI_Comm_rank, MPI_Comm_size, MPI_Error_class, MPI_Error_string, MPI_Get_count, MPI_Iprobe, MPI_Irecv, MPI_Isend,
-    MPI_Request, MPI_Request_free, MPI_Status, MPI_Test, MPI_Testany, tg_is_null,
+    MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Get_count, MPI_Iprobe,
+    MPI_Irecv, MPI_Request, MPI_Request_free, MPI_Status, MPI_Test, MPI_Testany, tg_is_null,
 )
 from taskgraph._native.progress cimport Progress
-from taskgraph._native.requests cimport Arriving, Receives, Sends
-from taskgraph._native.streams cimport STREAMED_BYTES, Streams
+from taskgraph._native.requests cimport Arriving, Receives
 
 from collections import deque
-
-import numpy as np
 
 from taskgraph.errors import CannotPickle, EpochAborted, GraphError, TaskgraphError, TransportError
 
 cnp.import_array()
-
-cdef object float64 = np.float64, int64 = np.int64
 
 cdef extern from "numpy/arrayobject.h":
     object PyArray_Scalar(void* data, cnp.dtype dtype, void* base)
@@ -69,32 +58,21 @@ cdef extern from "numpy/arrayobject.h":
 cdef extern from "<sched.h>" nogil:
     int sched_yield()
 
-cdef enum:
-    MESSAGE = 0                 # MPI tags
-    PAYLOAD = 1
-    UNUSED = 2
-    PIECE = 3
-
-cdef enum:
-    CHUNK = 1 << 30         # bytes of one payload message: an MPI count is an int
-    LEAST_PIECE = 1 << 16   # smallest piece of a copied payload: smaller ones cost more in messages than they save
-    MOST_PIECE = 1 << 20
-    MANY_PIECES = 64        # most pieces of a huge array, because each MPI poll takes longer with more requests
-    REAPED_BYTES = 1 << 19  # before a copy of this size, completed sends are removed: their memory may be in the cache
-    PROBED = 4              # how many ranks without an open receive a wait probes after each poll
-    AT_ONCE = 256           # size of the longest message that Open MPI sends completely within MPI_Isend
-    MOST_HELD = 1024        # size of the longest message that waits for others
-
+# Flow control (rule 6). Open MPI's limit is the default of its parameter btl_sm_free_list_max:
+# https://github.com/open-mpi/ompi/blob/v5.0.10/opal/mca/btl/sm/btl_sm_component.c#L107
 cdef enum:
     FRAGMENTS = 512             # of Open MPI, for the messages of one rank to all others of its machine
-    RECEIPTS = 16               # a receiver reports after so many messages
-    AT_A_TIME = 31              # so many messages Open MPI handles in one poll
-cdef uint64_t RECEIPT = ~0ULL   # topic of the control message that reports them
+    RECEIPTS = 16               # a receiver sends a receipt each time it has received this many messages
+cdef uint64_t RECEIPT = ~0ULL   # topic of the control message that is such a receipt
 
 cdef enum:
+    PROBED = 4                  # how many ranks without an open receive a wait probes after each poll
     POLLS_WITH_GIL = 16
-    # Time between two polls while this rank has work; the second one while a large message is in transit. If ranks
-    # share cores, a poll that finds nothing gives the core to another rank, which may compute.
+    POLLS_PER_CLOCK = 16        # a spinning wait reads the clock once in this many polls
+    NAPS_PER_SIGNAL_CHECK = 64
+    LONGEST_NAP_NS = 1000000
+    # Time between two polls while this rank has work and shares its core (rule 4). The second one applies while a
+    # large message is in transit, which may move only within calls of MPI.
     LOOK_NS = 2000000
     LOOK_LARGE_NS = 50000
 
@@ -108,17 +86,6 @@ cdef enum Outcome:          # result of a wait, unless it is the index of a comp
     STRANGER = -7               # a message of a rank without an open receive
     STREAM_DONE = -8
 
-cdef struct Traffic:            # with one other rank, since the start: numbers of MPI messages
-    uint64_t sent
-    uint64_t confirmed          # of those, how many it has reported as received
-    uint64_t received
-    uint64_t reported           # of those, how many were reported to it
-    bint is_gone                # it has died according to MPI
-    char* batch                 # an eager buffer with the values that are held for it; NULL: there never were any
-    size_t batch_bytes          # their end in that buffer; 0: there are none
-    int batch_count
-    uint64_t flushes            # `MpiTransport.flushes` when its last value was put
-
 
 cdef class Peer(Port):
     """The connection to one other rank."""
@@ -128,46 +95,36 @@ cdef class Peer(Port):
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1:
         if self.transport.on_the_way(self.rank) >= self.transport.window:
             self.transport.wait_for_receipt(self.rank)
-        return self.send_now(channel, epoch, value, copy)
-
-    cdef int send_now(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1:
-        cdef int overflow = 0
-        cdef int64_t integer
-        if type(value) is ndarray and is_plain(<ndarray>value):
-            return self.transport.send_array(self.rank, channel, epoch, <ndarray>value, copy)
-        if type(value) is float or type(value) is float64:
-            return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_DOUBLE, value, 0, type(value) is float)
-        if type(value) is int or type(value) is int64:
-            integer = PyLong_AsLongAndOverflow(value, &overflow)
-            if not overflow:
-                return self.transport.send_number(self.rank, channel, epoch, cnp.NPY_INT64, 0, integer,
-                                                  type(value) is int)
-        return self.transport.send_frames(self.rank, OBJECT, channel, epoch, self.transport.codec.encode(value))
+        return self.transport.send_value(self.rank, channel, epoch, value, copy)
 
     cdef int send_soon(self, uint64_t channel, uint64_t epoch, object value, bint copy, bint holds_first) except -1:
         cdef Traffic* traffic = &self.transport.traffic[self.rank]
         if self.transport.on_the_way(self.rank) >= self.transport.window:
             self.transport.wait_for_receipt(self.rank)
+
+        # Equal counters mean that this peer has already been sent a value since the last flush, so more may follow.
         self.transport.may_hold = holds_first or traffic.flushes == self.transport.flushes
         traffic.flushes = self.transport.flushes
         try:
-            return self.send_now(channel, epoch, value, copy)
+            return self.transport.send_value(self.rank, channel, epoch, value, copy)
         finally:
             self.transport.may_hold = False
 
     cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1:
-        # A rank that has never reported may not listen to this one before the value is due, and may need it until then.
+        # The receiver of a value with a delay may not open its receive before the epoch in which the value is due, and
+        # it may need this rank to get there. Waiting for its receipt would then be a deadlock. So flow control only
+        # applies once a first receipt has shown that it listens.
         cdef bint listens = self.transport.traffic[self.rank].confirmed > 0
         if listens and self.transport.on_the_way(self.rank) >= self.transport.window:
             self.transport.wait_for_receipt(self.rank)
         self.transport.may_hold, self.transport.is_early = may_hold, True
         try:
-            return self.send_now(channel, epoch, value, False)
+            return self.transport.send_value(self.rank, channel, epoch, value, False)
         finally:
             self.transport.may_hold = self.transport.is_early = False
 
 
-cdef class MpiTransport(Pump):
+cdef class MpiTransport(MpiSender):
     """The point-to-point connections of one rank.
 
     Parameters
@@ -192,36 +149,20 @@ cdef class MpiTransport(Pump):
     idle_s : float
         `on_idle` is called when a wait has lasted for `idle_s` seconds.
     """
-    cdef MPI_Comm comm
-    cdef EpochRunner epoch
-    cdef object codec
     cdef object handlers
-    cdef readonly uint32_t generation
     cdef public object urgent   # topics of control messages that are delivered in every generation
     cdef Committer committer    # gets control messages and copies first; may be None
     cdef dict peers
-    cdef Traffic* traffic       # by rank
-    cdef int rank, ranks
-    cdef int64_t window         # a sender waits if so many messages are on the way to a rank
+    cdef int64_t window         # a sender waits while this many of its messages to a rank are unconfirmed
     cdef int64_t lost           # messages that were on the way to ranks that have died
-    # sends
-    cdef Sends sends
-    cdef char* scratch          # buffer for the next message
     cdef Progress progress
-    cdef bint may_hold          # the message that is being sent may wait for others
-    cdef bint is_early          # it belongs to a later epoch
-    cdef list holding           # the ranks for which values are held
-    cdef uint64_t flushes
-    cdef Streams streams
-    cdef public bint streams_copies
     cdef int64_t storing_ns     # time spent on copies that other ranks have sent, apart from that of `streams`
     # waits
     cdef int64_t[::1] word_view
-    cdef volatile int64_t* word
+    cdef volatile int64_t* word     # other threads and processes write it, so each poll has to read it again
     cdef public object on_idle
     cdef int64_t spin_ns, doze_ns, idle_ns
     cdef int64_t polled_at      # time of the last poll
-    cdef bint shares            # this rank shares its core with others
     # receives
     cdef Receives receives
     cdef int closed             # index of the receive to open again before the next poll; -1: none
@@ -234,30 +175,18 @@ cdef class MpiTransport(Pump):
     cdef dict mail              # rank -> deque of the values for tasks, not channels, that are not delivered
 
     def __cinit__(self):
-        self.sends = Sends()
-        self.scratch = self.sends.eager_buffer()
         self.receives = Receives()
-        self.streams = Streams()
-        self.holding = []
-        self.closed, self.flushes = -1, 1
+        self.closed = -1
 
     def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
                  double spin_s, double doze_s, double idle_s=0.02):
-        cdef int ranks = 0
-        self.comm = (<MPI_Comm*>comm)[0]
-        MPI_Comm_size(self.comm, &ranks)
-        MPI_Comm_rank(self.comm, &self.rank)
-        self.traffic = <Traffic*>calloc(ranks, sizeof(Traffic))
-        if self.traffic == NULL:
-            raise MemoryError
-        self.ranks, self.window = ranks, FRAGMENTS // 4
-        self.streams.comm, self.streams.tag = self.comm, PIECE
+        self.spin_ns = <int64_t>(spin_s * 1e9)
+        MpiSender.__init__(self, comm, epoch, codec, self.spin_ns == 0)
+        self.window = FRAGMENTS // 4
         self.progress = Progress(self.sends, self.receives, self.streams)
-        self.epoch, self.codec, self.handlers = epoch, codec, handlers
+        self.handlers = handlers
         self.word_view = word
         self.word = &word[0]
-        self.spin_ns = <int64_t>(spin_s * 1e9)
-        self.shares = self.spin_ns == 0
         self.doze_ns = <int64_t>(doze_s * 1e9)
         self.idle_ns = <int64_t>(idle_s * 1e9)
         self.urgent = frozenset()
@@ -265,12 +194,7 @@ cdef class MpiTransport(Pump):
         epoch.attach(self)
 
     def __dealloc__(self):
-        cdef int rank
-        for rank in range(self.ranks):
-            free(self.traffic[rank].batch)
-        free(self.scratch)
         free(self.strangers)
-        free(self.traffic)
 
     @property
     def copying_ns(self):
@@ -298,6 +222,10 @@ cdef class MpiTransport(Pump):
             buffer = <char*>malloc(EAGER_BYTES)
             if buffer == NULL:
                 raise MemoryError
+
+            # Each peer has a receive of its own. Under ULFM, the death of any rank interrupts a receive from
+            # MPI_ANY_SOURCE, whereas this one fails only if its own peer dies, and so tells us who that was.
+            # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/request/req_ft.c
             self.post(buffer, EAGER_BYTES, rank, MESSAGE, buffer, None)
             self.peers[rank] = peer
             self.forget_stranger(rank)
@@ -306,7 +234,8 @@ cdef class MpiTransport(Pump):
     def listen(self, ranks):
         """Receive messages from these ranks too, but open no receive before the first one comes.
 
-        Each open receive makes every poll slower. So waits look for first messages of a few ranks at a time.
+        Each open receive makes every poll slower. So these ranks are *strangers* at first: a wait probes a few of them
+        after each poll, and makes a peer of one that has sent something.
         """
         cdef int rank
         free(self.strangers)
@@ -328,7 +257,7 @@ cdef class MpiTransport(Pump):
                 return
 
     cdef int probe(self, int* rank) noexcept nogil:
-        """Look for a message of the next few strangers. Return True, and its rank, if there is one, or it has died."""
+        """Probe the next few strangers. Return True, and set `rank`, if one of them has sent a message or has died."""
         cdef int _turn, there = 0
         for _turn in range(min(self.num_strangers, <int>PROBED)):
             self.next_stranger = (self.next_stranger + 1) % self.num_strangers
@@ -342,33 +271,6 @@ cdef class MpiTransport(Pump):
         self.committer = committer
         return True
 
-    # ---- sending ----
-
-    cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1:
-        """Send bytes to the worker on another rank. They are copied, and arrive in the order of the calls.
-
-        To keep this order, long ones are sent in several eager messages: a separate payload could complete after the
-        next message.
-        """
-        cdef Header* header
-        cdef const char* memory = data
-        cdef size_t at = 0, size = len(data), room = EAGER_BYTES - sizeof(Header) - 8, part = min(size, room)
-        while True:
-            header = self.start_header(topic, epoch)
-            header.kind = CONTROL
-            header.dtype = header.ndim = 0
-            header.meta = 0
-            header.frames = 1
-            header.nbytes = part
-            header.flags = INLINE | MORE if at + part < size else INLINE
-            (<uint64_t*>(header + 1))[0] = part
-            memcpy(self.scratch + lead_bytes(header), memory + at, part)
-            self.send_scratch(peer, lead_bytes(header) + part, MESSAGE)
-            at += part
-            if at == size:
-                return 0
-            part = min(size - at, room)
-
     def send_bulk(self, int peer, uint64_t topic, list frames not None):
         """Send buffers to the worker on another rank, from their own memory. They must not change any more.
 
@@ -377,238 +279,6 @@ cdef class MpiTransport(Pump):
         if self.on_the_way(peer) >= self.window:
             self.wait_for_receipt(peer)
         self.send_frames(peer, BULK, topic, 0, frames)
-
-    cpdef int send_copy(self, int peer, list frames) except -1:
-        return self.send_frames(peer, COPY, 0, 0, frames)
-
-    cdef Header* start_header(self, uint64_t channel, uint64_t epoch) noexcept:
-        cdef Header* header = <Header*>self.scratch
-        header.channel = channel
-        header.epoch = epoch
-        header.generation = self.generation
-        return header
-
-    cdef int send_array(self, int peer, uint64_t channel, uint64_t epoch, ndarray array, bint copy) except -1:
-        cdef Header* header
-        cdef bytes dtype
-        cdef size_t lead, head, nbytes = cnp.PyArray_NBYTES(array)
-        cdef char* memory
-        cdef bint ours = not (cnp.PyArray_IS_C_CONTIGUOUS(array) or cnp.PyArray_IS_F_CONTIGUOUS(array))
-        if ours:
-            array = copied(array)
-        header = self.start_header(channel, epoch)
-        describe(array, header)
-        lead = lead_bytes(header)
-        memcpy(header + 1, cnp.PyArray_DIMS(array), 8 * header.ndim)
-        if header.flags & NAMED_DTYPE:
-            dtype = self.codec.dump_dtype(<object>cnp.PyArray_DESCR(array))
-            if lead + <size_t>len(dtype) > EAGER_BYTES:
-                return self.send_frames(peer, OBJECT, channel, epoch, self.codec.encode(array))
-            header.meta = <uint32_t>len(dtype)
-            memcpy(self.scratch + lead, <const char*>dtype, header.meta)
-            lead += header.meta
-        memory = <char*>cnp.PyArray_DATA(array)
-        if lead + nbytes <= EAGER_BYTES:
-            header.flags |= INLINE
-            memcpy(self.scratch + lead, memory, nbytes)
-            return self.send_scratch(peer, lead + nbytes, MESSAGE)
-        copy = copy and not ours
-        if copy and nbytes > PIECEWISE_BYTES:
-            header.flags |= PIECEMEAL
-        head = head_bytes(header)
-        memcpy(self.scratch + lead, memory, head)
-        self.send_scratch(peer, lead + head, MESSAGE)
-        if self.epoch.hook is not None:
-            self.epoch.hook("send.middle", None)
-        if nbytes <= PIECEWISE_BYTES:
-            return self.send_small(peer, memory + head, nbytes - head)
-        if copy:
-            return self.send_copied(peer, memory, nbytes)
-        return self.send_payload(peer, memory, nbytes, array, not (ours or self.is_early))
-
-    cdef int send_number(self, int peer, uint64_t channel, uint64_t epoch, int dtype, double real,
-                         int64_t integer, bint is_builtin) except -1:
-        """Send a float or an int of Python or NumPy. Pickling it would take several times as long as the message."""
-        cdef Header* header = self.start_header(channel, epoch)
-        header.kind = ARRAY
-        header.dtype = dtype
-        header.ndim = 0
-        header.flags = INLINE | NUMBER if is_builtin else INLINE | NUMBER | SCALAR
-        header.frames = header.meta = 0
-        header.nbytes = 8
-        if dtype == cnp.NPY_DOUBLE:
-            (<double*>(header + 1))[0] = real
-        else:
-            (<int64_t*>(header + 1))[0] = integer
-        return self.send_scratch(peer, sizeof(Header) + 8, MESSAGE)
-
-    cdef int send_small(self, int peer, const char* memory, size_t nbytes) except -1:
-        """Send the rest of a short payload in eager messages."""
-        cdef size_t at = 0, part
-        while at < nbytes:
-            part = min(nbytes - at, <size_t>EAGER_BYTES)
-            memcpy(self.scratch, memory + at, part)
-            self.send_scratch(peer, part, PAYLOAD)
-            at += part
-        return 0
-
-    cdef int send_copied(self, int peer, const char* memory, size_t nbytes) except -1:
-        """Copy a long payload piece by piece, and send each piece at once."""
-        cdef size_t at = 0, part, most = piece_bytes(nbytes, True)
-        cdef ndarray ours
-        cdef char* copy
-        if nbytes >= REAPED_BYTES and not self.shares:
-            self.reap()       # the new copy can then reuse the memory of completed ones
-        ours = empty_bytes(nbytes)
-        copy = <char*>cnp.PyArray_DATA(ours)
-        while at < nbytes:
-            part = min(nbytes - at, most)
-            memcpy(copy + at, memory + at, part)
-            self.send_piece(peer, copy + at, <int>part, ours, False)
-            at += part
-        return 0
-
-    cdef int send_frames(self, int peer, Kind kind, uint64_t channel, uint64_t epoch, list frames) except -1:
-        """Send frames. They must not change until they are sent."""
-        cdef Header* header = self.start_header(channel, epoch)
-        cdef uint64_t* sizes = <uint64_t*>(header + 1)
-        cdef const unsigned char[::1] frame
-        cdef size_t at
-        cdef int i, count = <int>len(frames)
-        cdef bint is_streamed
-        if count > MAX_FRAMES:
-            raise ValueError(f"{count} frames are more than {MAX_FRAMES}")
-        header.kind = kind
-        header.dtype = header.ndim = header.flags = 0
-        header.meta = 0
-        header.frames = count
-        header.nbytes = 0
-        for i in range(count):
-            sizes[i] = len(frames[i])
-            header.nbytes += sizes[i]
-        at = lead_bytes(header)
-        if at + header.nbytes <= EAGER_BYTES:
-            header.flags = INLINE
-            for i in range(count):
-                frame = frames[i]
-                if frame.shape[0]:
-                    memcpy(self.scratch + at, &frame[0], frame.shape[0])
-                    at += frame.shape[0]
-            return self.send_scratch(peer, at, MESSAGE)
-        is_streamed = kind == COPY and self.streams_copies and header.nbytes > STREAMED_BYTES
-        header.flags = STREAMED if is_streamed else 0
-        self.send_scratch(peer, at, MESSAGE)
-        if self.epoch.hook is not None and kind != BULK:
-            self.epoch.hook("replicate.middle" if kind == COPY else "send.middle", None)
-        if is_streamed:
-            return 0 if self.traffic[peer].is_gone else self.streams.add(peer, True, frames, tuple(frames))
-        for i in range(count):
-            frame = frames[i]
-            if frame.shape[0]:
-                self.send_payload(peer, <char*>&frame[0], frame.shape[0], frames[i], False)
-        return 0
-
-    cdef int send_scratch(self, int peer, size_t nbytes, int what) except -1:
-        """Send the scratch buffer, or add it to the values that are held for a rank."""
-        cdef const Header* header = <Header*>self.scratch
-        if self.may_hold and what == MESSAGE and header.flags & INLINE and nbytes <= MOST_HELD:
-            return self.hold(peer, nbytes)
-        if self.traffic[peer].batch_bytes:      # messages keep their order
-            self.send_batch(peer)
-        return self.send_eager(peer, &self.scratch, nbytes, what)
-
-    cdef int hold(self, int peer, size_t nbytes) except -1:
-        cdef Traffic* traffic = &self.traffic[peer]
-        if traffic.batch_bytes + padded(nbytes) > EAGER_BYTES:
-            self.send_batch(peer)
-        if traffic.batch == NULL:
-            traffic.batch = self.sends.eager_buffer()
-        if not traffic.batch_bytes:
-            traffic.batch_bytes, traffic.batch_count = sizeof(Header), 0
-            self.holding.append(peer)
-        memcpy(traffic.batch + traffic.batch_bytes, self.scratch, nbytes)
-        traffic.batch_bytes += padded(nbytes)
-        traffic.batch_count += 1
-        if not self.held_since_ns:
-            self.held_since_ns = now_ns()
-        return 0
-
-    cdef int send_batch(self, int peer) except -1:
-        cdef Traffic* traffic = &self.traffic[peer]
-        cdef Header* header = <Header*>traffic.batch
-        cdef size_t nbytes = traffic.batch_bytes
-        traffic.batch_bytes = 0
-        if traffic.batch_count == 1:    # alone it is read faster, and may stay below `AT_ONCE`
-            nbytes = lead_bytes(header + 1) + header[1].nbytes
-            memmove(header, header + 1, nbytes)
-        else:
-            memset(header, 0, sizeof(Header))
-            header.kind = BATCH
-        return self.send_eager(peer, &traffic.batch, nbytes, MESSAGE)
-
-    cdef int flush(self) except -1:
-        cdef int peer
-        self.flushes += 1
-        if self.held_since_ns:
-            self.held_since_ns = 0
-            for peer in self.holding:
-                if self.traffic[peer].batch_bytes:
-                    self.send_batch(peer)
-            self.holding.clear()
-        return 0
-
-    cdef int send_eager(self, int peer, char** buffer, size_t nbytes, int what) except -1:
-        """Send an eager buffer. If MPI still needs it, keep it with the request and put a new one in its place."""
-        cdef MPI_Request request
-        cdef int done = 0, code = MPI_SUCCESS
-        if self.traffic[peer].is_gone:
-            return 0
-        self.traffic[peer].sent += 1
-        if not self.check_mpi(MPI_Isend(buffer[0], <int>nbytes, MPI_BYTE, peer, what, self.comm, &request), peer):
-            return 0
-        if nbytes <= AT_ONCE or not self.shares:
-            code = MPI_Test(&request, &done, MPI_STATUS_IGNORE)
-        if code != MPI_SUCCESS or not done:
-            self.sends.add(request, peer, None, buffer[0], False)
-            buffer[0] = self.sends.eager_buffer()
-            self.check_mpi(code, peer)
-            if self.sends.count >= self.sends.too_many:
-                self.reap()
-        return 0
-
-    cdef int send_payload(self, int peer, char* memory, size_t nbytes, object owner, bint awaited) except -1:
-        cdef size_t at = 0, part, most = piece_bytes(nbytes, False)
-        while at < nbytes:
-            part = min(most, nbytes - at)
-            self.send_piece(peer, memory + at, <int>part, owner, awaited)
-            at += part
-        return 0
-
-    cdef int send_piece(self, int peer, char* memory, int nbytes, object owner, bint awaited) except -1:
-        cdef MPI_Request request
-        cdef int done = 0, code = MPI_SUCCESS
-        if self.traffic[peer].is_gone:
-            return 0
-        self.traffic[peer].sent += 1
-        if not self.check_mpi(MPI_Isend(memory, nbytes, MPI_BYTE, peer, PAYLOAD, self.comm, &request), peer):
-            return 0
-        if nbytes <= EAGER_BYTES and not self.shares:
-            code = MPI_Test(&request, &done, MPI_STATUS_IGNORE)
-        if code != MPI_SUCCESS or not done:
-            self.sends.add(request, peer, owner, NULL, awaited)
-            self.check_mpi(code, peer)
-        return 0
-
-    cdef int check_mpi(self, int code, int peer) except -1:
-        """Return 1 if an MPI call succeeded, 0 if the peer has died. Raise TransportError for any other error."""
-        cdef int error_class = 0
-        if code == MPI_SUCCESS:
-            return 1
-        MPI_Error_class(code, &error_class)
-        if error_class != TG_PROC_FAILED:
-            raise TransportError(f"MPI: {error_text(code)} (rank {peer})")
-        self.remove_peer(peer)
-        return 0
 
     cdef int leave(self) except -1:
         return self.progress.leave() if self.has_transfers() else 0
@@ -628,8 +298,11 @@ cdef class MpiTransport(Pump):
     cpdef int pump(self) except -1:
         cdef int _turn
         cdef int64_t start
-        self.flush()
-        for _turn in range(POLLS_WITH_GIL):      # releasing the GIL and taking it again costs as much as a message
+        self.flush()    # the message that we wait for may be the answer to a value that is still held
+
+        # Releasing the GIL and taking it back costs as much as a message, so the first polls keep it. A longer wait has
+        # to release it, or the sidecar thread could not run and report the death of the rank that we are waiting for.
+        for _turn in range(POLLS_WITH_GIL):
             if self.is_over():
                 raise EpochAborted
             if self.receive_any():
@@ -646,28 +319,25 @@ cdef class MpiTransport(Pump):
     cdef int wait_for_receipt(self, int peer) except -1:
         """Wait until fewer messages are on the way to a rank. Messages are received during the wait."""
         cdef int64_t start = now_ns(), working = self.epoch.mark.working
-        self.epoch.mark.working = 0     # a death during the wait is not the fault of the task
+
+        # We may be inside a task's `put`. If the rank is killed now, the death must not count against that task
+        # (`taskgraph.protocol.failover.poisoned`).
+        self.epoch.mark.working = 0
         self.flush()
+
+        # Keep receiving: two ranks that have filled each other's window would otherwise both wait forever.
         while self.on_the_way(peer) >= self.window and not self.traffic[peer].is_gone:
             self.step(False, start)
         self.epoch.mark.working = working
         return 0
 
     cdef int send_receipt(self, int peer) except -1:
-        """Report how many messages of a rank have been received."""
+        """Report how many messages of a rank have been received.
+
+        A receipt is a control message, and those never wait for the window. So it gets through when the window is full.
+        """
         self.traffic[peer].reported = self.traffic[peer].received
         return self.send_control(peer, RECEIPT, self.traffic[peer].received, b"")
-
-    cdef int reap(self) except -1:
-        """Remove the sends that are complete.
-
-        Open MPI must know of all that are. If it finds one incomplete whose receiver has died, it reports that as
-        failed, and ends the process if it then finds that the send was complete.
-        """
-        cdef int _turn, there = 0
-        for _turn in range(1 + self.sends.count // AT_A_TIME):
-            MPI_Iprobe(self.rank, UNUSED, self.comm, &there, MPI_STATUS_IGNORE)
-        return self.sends.reap()
 
     def finish_sends(self):
         """Wait until all arrays that were put with ``copy=False`` are sent, and make them writable again.
@@ -693,14 +363,18 @@ cdef class MpiTransport(Pump):
                 start = now_ns()
 
     def serve(self):
-        """Handle one message if there is one, regardless of the abort word. Return True if there was one."""
+        """Handle one message if there is one, regardless of the abort word. Return True if there was one.
+
+        Between two generations the abort word stays set, but a rank that has lost etcd can only learn through a message
+        that the job has ended or has gone on without it.
+        """
         return bool(self.receive_any())
 
     cpdef int poll(self) except -1:
         cdef int64_t now
         if self.is_over():
             raise EpochAborted
-        if self.shares:
+        if self.shares_core:
             now = now_ns()
             if now - self.polled_at < (LOOK_LARGE_NS if self.has_transfers() else LOOK_NS):
                 return 0
@@ -736,6 +410,11 @@ cdef class MpiTransport(Pump):
     cdef inline int poll_receives(self, int* index, MPI_Status* status) noexcept nogil:
         """Set `index` to that of a completed or failed receive, if there is one."""
         cdef int done = 0, code
+
+        # In Open MPI, MPI_Test checks its request again after it has polled the network, while MPI_Testany leaves that
+        # to the next call. With a single peer, MPI_Test therefore finds a message one call earlier. It cannot be used
+        # for a null request, which it reports as complete.
+        # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/request/req_test.c#L91
         if self.receives.count != 1 or tg_is_null(self.receives.requests[0]):
             return MPI_Testany(self.receives.count, self.receives.requests, index, &done, status)
         code = MPI_Test(self.receives.requests, &done, status)
@@ -746,8 +425,8 @@ cdef class MpiTransport(Pump):
     cdef int open_again(self) except -1:
         """Open the receive for the next message of a peer.
 
-        This is done before the next poll and not right after a message was read. The answer to it is sent 0.07 us
-        earlier.
+        This is put off until the next poll. If it were done right after a message was read, the answer to that message
+        would leave 0.07 us later.
         """
         cdef int i = self.closed, peer = self.receives.entries[i].peer
         self.closed = -1
@@ -783,9 +462,13 @@ cdef class MpiTransport(Pump):
             self.sends.remove(index)
             return 1
         if outcome == IDLE:
+            # Cleared before the call, so that the callback can set itself again.
             on_idle, self.on_idle = self.on_idle, None
             on_idle()
         elif outcome == SIGNALS:
+            # Python runs signal handlers between bytecodes, and this wait executes none. Without this call, Ctrl-C
+            # could not interrupt it.
+            # https://docs.python.org/3.9/library/signal.html
             PyErr_CheckSignals()
         elif outcome == FAILED_SEND and 0 <= index < self.sends.count:
             self.check_mpi(code, self.sends.entries[index].peer)
@@ -800,6 +483,9 @@ cdef class MpiTransport(Pump):
         cdef int64_t waited = 0, pause
         cdef uint32_t turn = 0
         cdef timespec nap
+
+        # A blocking call such as MPI_Waitany is no option. MPI does not notice a host that has gone silent, and only
+        # the abort word ends a wait for one of its ranks.
         while True:
             if self.is_over():
                 return ABORTED
@@ -825,22 +511,25 @@ cdef class MpiTransport(Pump):
                     start, waited = now_ns(), 0
                 if self.streams.done:
                     return STREAM_DONE
+
+            # Nothing has happened, so back off in three stages: spin, then yield the core, then sleep. A nap lasts 1/64
+            # of the time waited so far, which keeps the added latency a small part of the wait.
             turn += 1
-            if waited < self.spin_ns and turn & 15:
+            if waited < self.spin_ns and turn % POLLS_PER_CLOCK != 0:
                 continue
             waited = now_ns() - start
-            if 0 <= idle_ns < waited:
+            if idle_ns >= 0 and waited > idle_ns:
                 return IDLE
             if waited < self.spin_ns:
                 continue
             if waited < self.doze_ns:
                 sched_yield()
                 continue
-            pause = min(waited // 64, <int64_t>1000000)
+            pause = min(waited // 64, <int64_t>LONGEST_NAP_NS)
             nap.tv_sec = 0
             nap.tv_nsec = pause
             nanosleep(&nap, NULL)
-            if turn % 64 == 0:
+            if turn % NAPS_PER_SIGNAL_CHECK == 0:
                 return SIGNALS
 
     cdef int failed(self, int code, int index) except -1:
@@ -852,11 +541,11 @@ cdef class MpiTransport(Pump):
 
     # ---- receiving ----
 
-    cdef int post(self, char* memory, int nbytes, int peer, int what, char* buffer, Arriving arriving) except -1:
+    cdef int post(self, char* memory, int nbytes, int peer, int tag, char* buffer, Arriving arriving) except -1:
         cdef MPI_Request request
-        if not self.traffic[peer].is_gone and self.check_mpi(
-            MPI_Irecv(memory, nbytes, MPI_BYTE, peer, what, self.comm, &request), peer
-        ):
+        if self.traffic[peer].is_gone:
+            return 0
+        if self.check_mpi(MPI_Irecv(memory, nbytes, MPI_BYTE, peer, tag, self.comm, &request), peer):
             self.receives.add(request, peer, nbytes, buffer, arriving)
         return 0
 
@@ -874,13 +563,19 @@ cdef class MpiTransport(Pump):
         self.generation = generation
         self.sends.await_none()
         self.streams.forget_times()
-        self.pieces = {key: parts for key, parts in self.pieces.items() if key[1] in self.urgent}
+
+        # The rest of a half-received control message will be dropped as old, and its first parts must not be joined to
+        # the next message of that topic. The rest of an urgent message is still delivered.
+        self.pieces = {(rank, topic): parts for (rank, topic), parts in self.pieces.items() if topic in self.urgent}
         self.reap()
 
     def deliver_early(self):
         """Deliver the messages of this generation that arrived before `adopt`. Its channels must be connected."""
-        for source in list(self.copies):        # copies that follow one whose delivery ended the previous generation
+        # Delivering a copy may have raised EpochAborted and left complete copies in its queue. No further receive has
+        # to complete for them, so nothing else would deliver them.
+        for source in list(self.copies):
             self.deliver_complete(self.copies[source])
+
         early, self.later = self.later, []
         for source, generation, kind, more, channel, epoch, memory in early:
             self.dispatch(source, generation, kind, more, channel, epoch, memory)
@@ -911,6 +606,9 @@ cdef class MpiTransport(Pump):
         MPI_Get_count(status, MPI_BYTE, &count)
         if self.receives.entries[i].buffer != NULL:
             return self.read_message(i, count)
+
+        # Payloads are matched by their order alone. MPI accepts a message that is shorter than its receive, so without
+        # this check a mismatch would deliver uninitialized memory.
         if count != self.receives.entries[i].nbytes:
             raise TaskgraphError(f"a payload of rank {self.receives.entries[i].peer} has {count} bytes, but its "
                                  f"header announced {self.receives.entries[i].nbytes}")
@@ -929,7 +627,7 @@ cdef class MpiTransport(Pump):
     cdef object queue(self, int source, int kind, uint64_t channel):
         """Return the queue of a message that must not overtake others, or None."""
         cdef dict queues = self.copies if kind == COPY else self.mail
-        if kind != COPY and (kind == CONTROL or not channel >> 63):
+        if kind != COPY and (kind == CONTROL or not is_for_task(channel)):
             return None
         if source not in queues:
             queues[source] = deque()
@@ -937,8 +635,11 @@ cdef class MpiTransport(Pump):
 
     cdef bint is_next(self, int source, const Header* header):
         """Return True if a message that has arrived completely can be delivered at once."""
-        return header.kind != COPY and (not self.mail or header.kind == CONTROL or not header.channel >> 63
-                                        or not self.mail.get(source))
+        if header.kind == COPY:
+            return False
+        if not self.mail or header.kind == CONTROL or not is_for_task(header.channel):
+            return True
+        return not self.mail.get(source)
 
     cdef int deliver_complete(self, object queue) except -1:
         """Deliver the complete messages of a queue, up to the first incomplete one."""
@@ -954,6 +655,7 @@ cdef class MpiTransport(Pump):
     cdef int dispatch(self, int source, uint32_t generation, int kind, bint more, uint64_t channel, uint64_t epoch,
                       object memory) except -1:
         """Deliver a message if it is urgent or of this generation. Keep it if it is of a later one, else drop it."""
+        # Receipts count the messages of all generations. If an old one were dropped, the window might never open again.
         if kind == CONTROL and channel == RECEIPT:
             self.traffic[source].confirmed = epoch
             return 0
@@ -967,6 +669,9 @@ cdef class MpiTransport(Pump):
             else:
                 self.deliver_value(kind, source, channel, epoch, memory)
             return 0
+
+        # Ranks adopt a decision at different times. A faster one does not send its message a second time, so dropping
+        # it would leave this rank waiting forever once it has caught up.
         if generation > self.generation:
             self.later.append((source, generation, kind, more, channel, epoch, memory))
         self.handlers.on_stray(source, generation)
@@ -990,6 +695,9 @@ cdef class MpiTransport(Pump):
         except Exception as error:
             raise TaskgraphError(f"a message of rank {peer} cannot be read: {error}") from error
         self.fill(&header, buffer + lead_bytes(&header), memory)
+
+        # Unless the message can be delivered right now, remember it. The receives for its payload are opened even if
+        # its generation is over: otherwise that payload would be matched with the next header of this peer.
         if not header.flags & INLINE or not self.is_next(peer, &header):
             queue = self.queue(peer, header.kind, header.channel)
         if queue is not None or not header.flags & INLINE:
@@ -1004,9 +712,14 @@ cdef class MpiTransport(Pump):
                 queue.append(arriving)
             if not header.flags & INLINE:
                 self.expect(arriving, &header)
-        if not self.traffic[peer].is_gone:  # `expect` may have found that it has died
+
+        # Mark the receive for reopening before anything is delivered. A handler may raise EpochAborted, or wait for
+        # further messages, and this peer has to be heard in both cases. If `expect` has found the peer dead, its
+        # receives are removed and `i` is no longer valid.
+        if not self.traffic[peer].is_gone:
             self.receives.requests[i] = MPI_REQUEST_NULL
             self.closed = i
+
         if queue is not None and header.flags & INLINE:
             return self.deliver_complete(queue)
         if arriving is None:
@@ -1045,10 +758,14 @@ cdef class MpiTransport(Pump):
 
     cdef inline ndarray waiting_buffer(self, int peer, const Header* header):
         """Return the buffer of a task that can take a long array without a copy, or None."""
-        if (
-            header.nbytes <= PIECEWISE_BYTES or header.kind != ARRAY or header.flags & (FORTRAN | NAMED_DTYPE)
-            or not header.channel >> 63 or header.generation != self.generation or not self.is_next(peer, header)
-        ):
+        if header.nbytes <= PIECEWISE_BYTES or header.kind != ARRAY or header.flags & (FORTRAN | NAMED_DTYPE):
+            return None
+        if not is_for_task(header.channel):
+            return None
+
+        # This is the user's memory. A message that will be dropped must not overwrite it, and neither must one that
+        # would overtake an earlier message, for which the buffer may be meant.
+        if header.generation != self.generation or not self.is_next(peer, header):
             return None
         return self.epoch.recipient.buffer_for(header.channel, header.epoch, header.dtype, header.nbytes)
 
@@ -1098,7 +815,10 @@ cdef class MpiTransport(Pump):
         cdef int64_t start = now_ns()
         for array in <list>arriving.memory:
             self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)
-        if arriving.kind == COPY:       # MPI fetches a payload at once if its send has begun
+
+        # If the send has already begun, MPI may fetch the payload within MPI_Irecv. That time belongs to the cost of
+        # snapshots, by which they are paced.
+        if arriving.kind == COPY:
             self.storing_ns += now_ns() - start
         return 0
 
@@ -1138,6 +858,7 @@ cdef class MpiTransport(Pump):
 
     def close(self):
         """Cancel all open receives and remove completed sends. Return the number of incomplete sends."""
+        # The progress thread reads the arrays of requests, so it has to end before they change.
         self.progress.close()
         self.reap()
         self.receives.withdraw()
@@ -1153,11 +874,16 @@ cdef class MpiTransport(Pump):
         if self.traffic[peer].is_gone:
             return 0
         self.traffic[peer].is_gone = True
+
+        # The fragments of unconfirmed messages may be lost for good (rule 6), so the window shrinks with what is left.
+        # It has to stay above `RECEIPTS`, or a sender would wait for a receipt that is not due yet.
         self.lost += self.on_the_way(peer)
         self.window = max((FRAGMENTS - self.lost) // 4, <int64_t>(2 * RECEIPTS))
+
         self.sends.abandon(peer)
         self.streams.abandon(peer)
         self.forget_stranger(peer)
+
         if self.closed >= 0 and self.receives.entries[self.closed].peer != peer:
             self.open_again()       # the loop below changes the indices of receives
         self.closed = -1
@@ -1169,14 +895,16 @@ cdef class MpiTransport(Pump):
                 self.receives.remove(i)
             else:
                 i += 1
+
         self.copies.pop(peer, None)
         self.mail.pop(peer, None)
         self.handlers.on_lost(peer)
         return 0
 
 
-cdef inline size_t padded(size_t nbytes) noexcept:
-    return (nbytes + 7) & ~<size_t>7
+cdef inline bint is_for_task(uint64_t channel) noexcept:
+    """Return True if a key is the address of a task (`taskgraph.tasks.task_messenger`). Channel keys have 63 bits."""
+    return channel >> 63
 
 
 cdef object number(const Header* header, const char* payload):
@@ -1188,19 +916,3 @@ cdef object number(const Header* header, const char* payload):
     if header.dtype == cnp.NPY_DOUBLE:
         return (<const double*>payload)[0]
     return (<const int64_t*>payload)[0]
-
-
-cdef size_t piece_bytes(size_t nbytes, bint piecemeal) noexcept nogil:
-    """Return the most bytes to send in one message, if the rest of a payload has `nbytes` bytes."""
-    cdef size_t most
-    if piecemeal:
-        most = min(max(nbytes // 8, <size_t>LEAST_PIECE), <size_t>MOST_PIECE)
-        return min(max(nbytes // MANY_PIECES, most), <size_t>CHUNK)
-    return EAGER_BYTES if nbytes <= PIECEWISE_BYTES else CHUNK
-
-
-cdef str error_text(int code):
-    cdef char[1024] text
-    cdef int length = 0
-    MPI_Error_string(code, text, &length)
-    return text[:length].decode(errors="replace")
