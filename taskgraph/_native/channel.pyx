@@ -25,6 +25,8 @@ from taskgraph.ids import plain_tag
 
 cnp.import_array()
 
+# A child that user code forks inherits the runner and MPI's connections, and could send messages as if it were the
+# rank. A counter lets every `put` detect that without calling getpid.
 cdef int forks = 0          # number of forks between the first process of the program and this one
 
 
@@ -39,8 +41,10 @@ os.register_at_fork(after_in_child=_forked)
 cdef extern from *:
     """
     #if PY_VERSION_HEX >= 0x030E0000
-    /* The caller may lend a variable without counting a reference. Python tells, but only of an object that has one
-       reference, and Cython has added its own. */
+    /* From Python 3.14 on, passing a local variable need not increase its reference count, so the count alone does not
+       tell put(x) from put(a + b). CPython has a function for this, but it requires a count of 1, and Cython holds
+       references of its own. We hide these during the call, which is safe because we hold the GIL.
+       https://github.com/python/cpython/issues/133164 */
     static int is_given_away(PyObject* value) {
         Py_ssize_t references = Py_REFCNT(value);
         Py_SET_REFCNT(value, 1);
@@ -58,7 +62,7 @@ cdef extern from *:
 def _references(value, copy=True):
     """Return how many references there are to an argument, seen from a function with the parameters of `put`.
 
-    Return 0 if the caller has only lent it.
+    Return 0 if the interpreter has passed a borrowed reference to a variable.
     """
     return Py_REFCNT(value) if is_given_away(value) else 0
 
@@ -71,15 +75,18 @@ def trial():
 
 
 def _references_of_a_temporary():
-    """Return how many references a call has to its argument. -1: this Python does not tell a variable from that."""
+    """Return the reference count of a temporary argument, or -1 if a variable cannot be told from a temporary."""
     names = {"references": _references}
+
+    # The trial has to run as bytecode, like the user's call of `put`. Compiled code counts references differently.
     exec(_TRIAL, names)
     temporary, named = names["trial"]()
     return temporary if temporary and temporary != named else -1
 
 
-# This depends on the versions of Python and Cython.
-cdef Py_ssize_t of_a_call = _references_of_a_temporary()
+# The count depends on the versions of Python and Cython, so it is measured at import. If it were too high, `put` would
+# take a user's variable for a temporary and make it read-only. With -1 every array is copied.
+cdef Py_ssize_t temporary_refcount = _references_of_a_temporary()
 
 cdef enum:
     MOST_KEPT = 1 << 20     # a longer temporary array is copied: until it is sent, malloc could not reuse its memory
@@ -98,7 +105,7 @@ cdef class Port:
         return self.send(channel, epoch, value, copy)
 
     cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1:
-        """Send a value of a later epoch, which nobody changes any more. The end of this epoch does not wait for it."""
+        """Send a value of a later epoch. It must not be modified, and the end of this epoch does not wait for it."""
         return self.send(channel, epoch, value, True)
 
 
@@ -255,6 +262,8 @@ cdef class OutboundChannel:
         if epoch.forks != forks:
             raise forked()
         if self.last_put == epoch.number:
+            # The error is stored so that `fire` can raise it again. If user code caught it, the job would carry on with
+            # the first value, although the program meant to send another one.
             epoch.mistake = self.put_error(
                 f"was put a second value in epoch {epoch.number}: a channel carries one value per epoch"
             )
@@ -267,8 +276,10 @@ cdef class OutboundChannel:
                 self.send(value, copy)
             except CannotPickle as error:
                 raise self.put_error(f"was put a value that cannot be pickled: {error}") from error.__cause__
-        elif copy and is_temporary(<ndarray>value, of_a_call) and self.may_keep(<ndarray>value):
-            # Sent from its own memory. In `put(*arguments)`, `arguments` still hold it: a write then raises ValueError.
+        elif copy and is_temporary(<ndarray>value, temporary_refcount) and self.may_keep(<ndarray>value):
+            # Nothing else refers to this array, so it can be sent without a copy. The exception is `put(*arguments)`,
+            # where the only reference belongs to a tuple that the caller keeps. The array is therefore made read-only
+            # for good: a later write raises ValueError and cannot change what the receiver gets.
             cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
             self.send(value, False)
         else:
@@ -309,7 +320,10 @@ cdef class OutboundChannel:
 
 
 cdef inline bint is_temporary(ndarray array, Py_ssize_t references) noexcept:
-    """Return True if nobody can change an array after the call that it was passed to, as in ``put(a + b)``."""
+    """Return True if nobody can change an array after the call that it was passed to, as in ``put(a + b)``.
+
+    It has to own its data: ``put(a[1:])`` passes a temporary too, but its memory can still be changed through ``a``.
+    """
     return (cnp.PyArray_NBYTES(array) > PIECEWISE_BYTES and Py_REFCNT(array) == references
             and cnp.PyArray_CHKFLAGS(array, cnp.NPY_ARRAY_OWNDATA) and is_plain(array) and is_given_away(array))
 
@@ -333,13 +347,13 @@ cdef object misplaced(str call, id, Processor processor, EpochRunner epoch):
     return GraphError(f"{call} on channel {id}{why}", channel=id)
 
 
-cdef object composed_twice(id, Processor one, Processor other, int64_t epoch):
+cdef object composed_twice(id, Processor earlier, Processor later, int64_t epoch):
     """Return the error for a channel end that two processors of a task have, or one processor twice."""
-    first, last = sorted((one.index, other.index))
-    by = f"processors {first} and {last}" if one is not other else f"processor {first}"
+    first, last = sorted((earlier.index, later.index))
+    by = f"processors {first} and {last}" if earlier is not later else f"processor {first}"
     return GraphError(
-        f"channel {id} was composed twice, by {by} of task {one.task}: a channel end belongs to one processor",
-        task=one.task, epoch=epoch, channel=id,
+        f"channel {id} was composed twice, by {by} of task {earlier.task}: a channel end belongs to one processor",
+        task=earlier.task, epoch=epoch, channel=id,
     )
 
 
@@ -366,7 +380,11 @@ cdef class Processor:
         self.ins = ins
         self.outs = outs
         self.missing = <int>len(ins)
-        self.fingerprint = scrambled(<uint64_t>task << 32 | <uint64_t>index)
+
+        # Both ends of a channel have the same key. So the balances of all processors of the job add up to 0 if every
+        # channel has both ends, and the commit can check the graph with one number (`taskgraph.protocol.commit`). The
+        # fingerprint identifies a graph, so that work for one that comes back need not be repeated.
+        self.fingerprint = scrambled((<uint64_t>task << 32) | <uint64_t>index)
         for inbound in ins:
             self.balance += inbound.key
             self.fingerprint = scrambled(self.fingerprint + inbound.key)
@@ -447,9 +465,6 @@ cdef class EpochRunner:
             Called once for each channel of a new processor, with the id of the task at the other end. It prepares to
             receive from that task, and returns the `Port` to it, or None if the task is on this rank.
 
-        Processors that come back are not prepared again, and those that leave are not touched: with many tasks, memory
-        that is not in a cache takes most of the time.
-
         Raises
         ------
         GraphError
@@ -467,6 +482,10 @@ cdef class EpochRunner:
         self.fingerprint -= graph.fingerprint
         graph.balance = graph.fingerprint = 0
         self.tasks[index] = processors
+
+        # With many tasks, cache misses take most of the time. So a processor that comes back is not prepared again, and
+        # those that leave are not touched at all. Their channels still point to them, which is why a channel end only
+        # counts as taken if its processor `is_connected`.
         for processor in processors:
             processor.task_index = index
             if not processor.is_routed:
@@ -494,7 +513,7 @@ cdef class EpochRunner:
         """Add a task without processors."""
         cdef Py_ssize_t count = len(self.tasks)
         cdef TaskGraph* graphs
-        if count & (count - 1) == 0:    # the array is full: double it
+        if (count & (count - 1)) == 0:      # 0 or a power of two: the array is full
             graphs = <TaskGraph*>realloc(self.graphs, max(2 * count, 1) * sizeof(TaskGraph))
             if graphs == NULL:
                 raise MemoryError
@@ -512,7 +531,7 @@ cdef class EpochRunner:
         return processor.index < len(processors) and processors[processor.index] is processor
 
     cdef int prepare(self, Processor processor, way) except -1:
-        """Find the way to the other end of each channel of a new processor. Its epochs may be lower than before."""
+        """Look up where the other end of each channel of a new processor runs."""
         cdef InboundChannel inbound
         cdef OutboundChannel outbound
         cdef set ends = set()
@@ -524,12 +543,12 @@ cdef class EpochRunner:
             inbound.route(way)
         for outbound in processor.outs:
             outbound.route(way)
-            outbound.last_put = -1
+            outbound.last_put = -1      # after a recovery an epoch is repeated, and its `put` is not a second one
         processor.is_routed = True
         return 0
 
     cdef int add(self, InboundChannel inbound) except -1:
-        """Let `find` find an in channel, instead of another end of the same channel. Its value may have arrived."""
+        """Enter an in channel into the table, where it replaces an older object for the same channel."""
         cdef InboundChannel other = self.inbound.get(inbound.key)
         if other is not None:
             self.remove(other)
@@ -539,12 +558,14 @@ cdef class EpochRunner:
             self.index()
         else:
             self.place(inbound)
+
+        # The sender may have been faster than this task's `set_epoch`.
         if self.early and inbound.key in self.early.get(self.number, ()):
             self.deliver(inbound.key, self.number, self.early[self.number].pop(inbound.key))
         return 0
 
     cdef int remove(self, InboundChannel inbound) except -1:
-        """Let `find` no longer find an in channel. A value of this epoch is kept, for another end of the channel."""
+        """Mark an in channel as no longer listed. A value of this epoch is kept for the object that replaces it."""
         if inbound.arrived == self.number:
             self.keep(inbound.key, self.number, inbound.value)
         inbound.value = None
@@ -555,7 +576,7 @@ cdef class EpochRunner:
         """Build the hash table of the in channels again. Their keys are hashes already.
 
         Channels that no processor has in this epoch stay in the table, because an earlier graph may come back. They are
-        dropped once they are seven of eight.
+        dropped once they make up more than 7/8 of it, or a program with new tags in each epoch would leak memory.
         """
         cdef InboundChannel inbound
         cdef uint64_t size = 8
@@ -568,6 +589,9 @@ cdef class EpochRunner:
                 if key not in connected:
                     self.remove(inbound)
             self.inbound = connected
+
+        # The table starts at most a quarter full, and `add` rebuilds it at one half. The linear probing in `place` and
+        # `find` relies on that: it ends only at an empty place.
         while size < 4 * <uint64_t>len(self.inbound):
             size *= 2
         free(self.places)
@@ -636,6 +660,9 @@ cdef class EpochRunner:
                     inbound.value = value
                     inbound.arrived = epoch
                 return 0
+
+        # Other ranks may get the commit first and be in the next epoch already, and a value with a delay is sent
+        # several epochs ahead. Nobody sends such a value again, so it has to be kept.
         if epoch >= self.number:
             self.keep(key, epoch, value)
         return 0
@@ -670,9 +697,9 @@ cdef class EpochRunner:
         cdef Py_ssize_t at
         waiting = []
         for at in range(len(self.tasks)):
-            next_one = self.graphs[at].next if at < self.visited else 0
-            if next_one < len(self.tasks[at]):
-                processor = self.tasks[at][next_one]
+            upcoming = self.graphs[at].next if at < self.visited else 0
+            if upcoming < len(self.tasks[at]):
+                processor = self.tasks[at][upcoming]
                 for inbound in processor.ins:  # not a generator: it would lose the C type
                     if inbound.arrived != self.number:
                         waiting.append(inbound.id)
@@ -690,6 +717,9 @@ cdef class EpochRunner:
             The transport raised it during a wait.
         """
         self.run_until(len(self.tasks))
+
+        # A rank whose own processors have all run may still have to combine and forward values of a collective for
+        # other ranks (`owed`). They would wait forever if it stopped here.
         while self.finished < self.count or self.owed:
             if self.transport is None:
                 raise GraphError(f"epoch {self.number} cannot continue: no value can come from {self.awaited()[0]}",
@@ -697,6 +727,8 @@ cdef class EpochRunner:
             self.transport.pump()
             self.has_fired = False
             self.run_until(len(self.tasks))
+
+        # With a transport, MPI may still be reading the lent arrays. Its `finish_sends` gives them back.
         if self.transport is None:
             self.give_back()
 
@@ -733,7 +765,8 @@ cdef class EpochRunner:
     cdef bint has_values(self, Processor processor):
         """Return True if a processor has all its values. Otherwise its task becomes ready when the last one arrives.
 
-        Mostly that is the one of the last channel, so the task is not woken for each of the others.
+        The channels are checked from the last to the first. Values tend to arrive in the order of the channels, so
+        waiting for the last one usually wakes the task once, and not once for each value.
         """
         cdef InboundChannel inbound
         while processor.missing:
@@ -745,7 +778,11 @@ cdef class EpochRunner:
         return True
 
     cdef int lend(self, object value) except -1:
-        """Make an array read-only until the epoch ends, also for a local task, so that a write fails at once."""
+        """Make an array read-only until the epoch ends.
+
+        This also applies if the receiver is on the same rank and already has its copy. Otherwise a program that writes
+        to the array would work in one process, and fail only when its tasks are placed differently.
+        """
         if isinstance(value, ndarray) and cnp.PyArray_ISWRITEABLE(<ndarray>value):
             cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
             self.lent.append(value)
@@ -763,6 +800,9 @@ cdef class EpochRunner:
         cdef OutboundChannel outbound
         cdef int64_t began_ns = 0 if self.spent_ns is None else now_ns()
         self.running = processor
+
+        # The mark is in shared memory, where the keeper reads it if this process crashes. That is how a task that kills
+        # every rank that runs it is identified (`taskgraph.protocol.failover.poisoned`).
         self.mark.working = processor.task + 1
         try:
             if self.hook is not None:
@@ -774,10 +814,12 @@ cdef class EpochRunner:
             self.mark.working = 0
         if self.spent_ns is not None:
             self.spent_ns[processor.task] = now_ns() - began_ns + <int64_t>self.spent_ns.get(processor.task, 0)
+
         if self.mistake is not None:        # user code has caught the exception
             raise self.mistake
-        if self.forks != forks:
+        if self.forks != forks:             # a forked child has returned from `compute`
             raise forked()
+
         processor.missing = <int>len(processor.ins)     # for the next epoch
         for inbound in processor.ins:
             inbound.drop_value()
@@ -789,6 +831,8 @@ cdef class EpochRunner:
                     f"{outbound.id}: put one value per epoch into every out channel of {name}",
                     task=processor.task, epoch=self.number, channel=outbound.id,
                 )
+
+        # This is not in the `finally` above: after an error, the worker reads `running` to name the task.
         self.running = None
         return 0
 

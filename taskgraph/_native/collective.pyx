@@ -1,10 +1,12 @@
-"""The ends of collective channels in a task, and what the work of a rank between them has in common for all kinds.
+"""The ends of collective channels, and the base class for a rank's part in a collective.
 
-`tree_collective` has that work for reductions, gathers and broadcasts, and `exchange` for exchanges and scatters.
+`tree_collective` implements reductions, gathers and broadcasts, and `exchange` implements exchanges and scatters.
 
-All tasks of the rank share a result. Each that wants its own gets a copy, and the last one the original.
+The tasks of a rank share one result. A task that asks for a writable value gets a copy. The last one to ask gets the
+original, unless something else still reads it.
 
-Rule: a value that is on its way to another rank, or that a task has lent, is never written to.
+Rule: a value that is on its way to another rank, or that a task has lent, is never written to. Values are sent from
+their own memory, so a write would change what the receiver gets. `Hold` says what may be done with a value.
 """
 
 cimport cython
@@ -16,7 +18,10 @@ from taskgraph._native.combining cimport read_only
 
 
 cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept:
-    """Return a key of 63 bits, like that of any other channel."""
+    """Return the key of one end or message of a collective. All ranks compute the same key without communicating.
+
+    It has 63 bits, like that of any other channel: the top bit marks a message for a task (`EpochRunner.deliver`).
+    """
     return scrambled(scrambled(collective + <uint64_t>purpose) + number) >> 1
 
 
@@ -26,7 +31,7 @@ cdef class Result:
     cdef Collective collective
     cdef object value
     cdef Hold hold
-    cdef Py_ssize_t readers     # so many tasks have not asked for it yet
+    cdef Py_ssize_t readers     # the number of tasks that have not asked for it yet
 
 
 cdef class Collective:
@@ -45,15 +50,20 @@ cdef class Collective:
 
     def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way):
         self.runner, self.id, self.due, self.way = runner, id, due, way
-        self.key = key_of(key, INSTANCE, due) if due else key       # several instances run at a time
+
+        # With a delay, the instances of several epochs are in progress at once. The runner has one relay for each key,
+        # so each instance needs keys of its own.
+        self.key = key_of(key, INSTANCE, due) if due else key
 
     def put(self, task, value, function):
-        """Give an instance the value of a task, which nobody changes any more."""
+        """Contribute the value of a task to a collective with a delay. The value must not be modified afterwards."""
         self.function = function
         self.runner.enter_transport()
         try:
             self.give(task, value, False)
         finally:
+            # The progress thread only gets MPI back if we return into a processor. After a restore the worker calls
+            # this method, and goes on to call MPI itself.
             if self.runner.running is not None:
                 self.runner.leave_transport()
 
@@ -62,7 +72,7 @@ cdef class Collective:
         raise NotImplementedError
 
     cdef int transmit(self, Port port, uint64_t key, object value) except -1:
-        """Send a value that nobody writes to any more."""
+        """Send a value from its own memory. It must not be modified afterwards."""
         if self.due:
             return port.send_early(key, self.due, value, False)
         return port.send(key, self.runner.number, value, False)
@@ -104,13 +114,17 @@ cdef class Conversation(Relay):
             runner.hook("send.put", None)
 
     cdef int begin(self, work) except -1:
-        """Run a generator. The epoch does not end on this rank before it has, since other ranks may need it."""
+        """Start a generator. This rank stays in the epoch until it is exhausted, since other ranks may depend on it."""
         self.work, self.is_owed = work, True
         self.collective.runner.owe(self.due, 1)
         return self.resume(None)
 
     cdef int await_first(self, again) except -1:
-        """Run the generator that `again` returns in each epoch in which its first message comes."""
+        """Run a generator from `again` in each epoch in which its first message arrives.
+
+        Until that message is there, the generator does not keep the rank in the epoch: the collective may not be
+        composed in this one.
+        """
         self.again, self.work = again, again()
         return self.resume(None)
 
@@ -128,7 +142,7 @@ cdef class Conversation(Relay):
             self.work, self.is_owed = None, False
             self.collective.runner.owe(self.due, -1)
             return 0 if self.again is None else self.await_first(self.again)
-        self.collective.way(sender)     # opens a receive
+        self.collective.way(sender)     # opens a receive, since no channel may lead from that rank to this one
         self.awaited = self.key_of(sender, label)
         return self.collective.runner.add_relay(self.awaited, self)
 
@@ -144,23 +158,30 @@ cdef class CollectiveIn(InboundChannel):
     """The end of a collective from which a task gets the result."""
     cdef object find
     cdef object delays              # None: it has no delay
-    cdef Collective collective      # keeps it alive
+    cdef Collective collective      # keeps it alive: the runner refers to its relays only weakly
     cdef object __weakref__
-    cdef object own, shared         # what `get` has returned in this epoch, each in a tuple; None: nothing
+    cdef object own, shared         # what `get` has returned in this epoch, in a tuple since it may be None itself
 
     def get(self, copy=True):
         """Return the result of this epoch. With ``copy=False`` it is read-only, and shared with other tasks."""
         cdef Result result = InboundChannel.get(self)
-        if result is None:      # the first epochs of one with a delay
+        cdef Hold hold
+        if result is None:      # the first epochs of a collective with a delay
             return None
+
+        # A task counts as one reader, however often it calls `get`.
         if self.own is None and self.shared is None:
             result.readers -= 1
+
         if not copy and self.own is None:
             if self.shared is None:
-                self.shared, result.hold = (read_only(result.value),), SHARED
+                self.shared = (read_only(result.value),)
+                result.hold = SHARED    # this task goes on reading the original, so not even the last reader may own it
             return self.shared[0]
+
         if self.own is None:
-            self.own = (result.collective.own(result.value, SHARED if result.readers else result.hold),)
+            hold = SHARED if result.readers else result.hold    # later readers still need the original
+            self.own = (result.collective.own(result.value, hold),)
         return self.own[0]
 
     cdef int route(self, way) except -1:
@@ -203,6 +224,9 @@ cdef class CollectiveOut(OutboundChannel):
             self.delays.put(self.task, self, value, self.function)
             return 0
         self.collective.function = self.function
+
+        # We are inside a processor, so the progress thread may be calling MPI, and `give` may send. Only one thread at
+        # a time may do that (`progress`).
         runner.enter_transport()
         try:
             return self.collective.give(self.task, value, copy)
@@ -252,9 +276,11 @@ cdef class CollectiveChannel:
 
 
 cpdef uint64_t out_key(id, uint64_t key, task) except? 0:
-    """Return the key of an out end. That of the first source makes all keys of the collective balance.
+    """Return the key of an out end.
 
-    So the commit notices a task that has left out its end, as for any channel (`protocol.commit.Contribution`).
+    The commit checks that the keys of all in ends minus those of all out ends add up to 0
+    (`protocol.commit.Contribution`). The ends of a collective do not come in pairs, so its first source gets the key
+    that makes the sum 0. A task that leaves out its end is then noticed in the same way as for any other channel.
     """
     cdef uint64_t balance = 0
     if task != id.sources[0]:

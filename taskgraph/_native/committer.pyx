@@ -5,7 +5,8 @@ It has the same effect as the worker, which executes the actions of `taskgraph.p
 
 Rule 1: the floor of the host is checked before each step, as before every action
 (`taskgraph.protocol.messages.may_act`).
-Rule 2: messages that the fast path does not handle go to the member, which takes over. So each step here is completed.
+Rule 2: a message that the fast path does not handle goes to the member, which takes over from the state of
+`FastCommit`. The member assumes that every step in that state has been carried out, so none is left half done here.
 """
 
 cimport cython
@@ -43,7 +44,7 @@ cdef class Committer:
     queue
         Messages for the member. They may arrive while `commit` waits.
     note_bits : int
-        The note of a snapshot has the first epoch for which ``committed`` was not called, shifted by so many bits.
+        The note of a snapshot has the first epoch for which ``committed`` was not called, shifted by this many bits.
 
     Attributes
     ----------
@@ -112,16 +113,24 @@ cdef class Committer:
         if fast is None or not fast.may_finish(idle, balance):
             return _NOT_DONE
         boundary = fast.next
+
+        # The snapshot comes before the contribution, which can then report it. Without backups, the commit of this
+        # epoch thus already makes the boundary safe. If `save` gives up halfway, `fast` is unchanged and the member
+        # takes the snapshots that are missing.
         if fast.is_due() and not self.save(boundary):
             return _NOT_DONE
         self.send_step(fast.finish(idle, balance, vote))
         if fast.begun < boundary:
             start = now_ns()
             while fast.begun < boundary:
-                if self.queue or fast.is_over:      # before receiving more, to keep the order of messages
+                # A queued message has to reach the member before we receive more. `handle_control` would handle the
+                # next message at once, and so out of order.
+                if self.queue or fast.is_over:
                     return _LEFT
                 self.transport.pump()
             self.waiting_ns += now_ns() - start
+
+        # A rank that runs ahead gets here before the commit. `handle_control` records that when it arrives.
         if fast.committed == boundary:
             self.record()
         else:
@@ -129,7 +138,7 @@ cdef class Committer:
         return _COMMITTED
 
     cdef bint save(self, int64_t boundary) except -1:
-        """Write the snapshots of a boundary, and send their copies. Return False if the member has to."""
+        """Write the snapshots of a boundary, and send their copies. Return False if the member has to do that."""
         cdef SlotWriter writer
         cdef int64_t start = now_ns()
         if self.writers is None:
@@ -152,11 +161,17 @@ cdef class Committer:
         cdef int i
         cdef bytes lead
         cdef dict copies = {}
+
+        # A backup can apply a change only to the snapshot that it was computed from. Right after `begin` we do not know
+        # what the backups have. The member does, so it sends the first copies, and any with another base.
         for writer in self.writers:
             if self.copied < 0 or writer.base == NULL or writer.base.boundary != self.copied:
                 self.copy(boundary)
                 self.copied = boundary
                 return 0
+
+        # Each copy carries the newest commit. It may reach the backup before the commit itself, which takes the longer
+        # way down the tree, and the backup may need that commit to free a slot for the copy.
         point.generation, point.safe = self.generation, fast.safe
         point.committed_called = min(fast.committed_called, fast.safe)
         point.end_boundary = point.exit_status = -1
@@ -166,8 +181,8 @@ cdef class Committer:
             if trace.hook is not None:
                 trace.hook("replicate.begin", None)
             copies.setdefault(fast.backups[i].rank, []).append(writer.change(lead))
-        for rank, of_rank in copies.items():
-            for frames in bundled(of_rank):
+        for rank, changes in copies.items():
+            for frames in bundled(changes):
                 self.admit()
                 self.transport.send_copy(rank, frames)
                 if trace.hook is not None:
@@ -209,17 +224,23 @@ cdef class Committer:
         cdef PinnedBuffers message
         cdef const Fields* head
         cdef Copy copy
+
+        # Returning None is always safe: the worker then handles the copy in the general way. It has to if messages are
+        # queued, because one of them may be the copy that this one is a change of.
         if fast is None or fast.is_over or not self.backup_writers or self.queue:
             return None
         message = PinnedBuffers(frames)
         if message.count == 0 or message.buffers.nbytes < sizeof(CommitPoint):      # such as the mark of a bundle
             return None
         head = intact(message.buffers.origin + sizeof(CommitPoint), message.buffers.nbytes - sizeof(CommitPoint))
-        if head == NULL or (<const CommitPoint*>message.buffers.origin).safe > fast.safe:
+        if head == NULL:
             return None
+        if (<const CommitPoint*>message.buffers.origin).safe > fast.safe:
+            return None     # it brings a newer commit, which the member has to record first
         writer = self.backup_writers.get(head.task)
         if writer is None or not writer.follows(head, self.generation):
             return None
+
         self.admit()
         if trace.hook is not None:
             trace.hook("replicate.arrived", None)
@@ -276,8 +297,12 @@ cdef class Committer:
         if trace.hook is not None:
             trace.hook("commit.received", None)
         if self.table is not None:
+            # The record comes first. A recovery learns from it which boundary is safe, and if this process were killed
+            # between the two steps in the other order, the record would name a boundary whose snapshots are gone.
             self.commit_record.record(self.generation, fast.safe, min(fast.committed_called, fast.safe), -1, -1)
             self.table.free_below(fast.safe, self.generation)
         if trace.hook is not None:
             trace.hook("commit.recorded", None)
-        return self.admit()                             # user code runs next
+
+        # User code runs next. If the generation ended during this commit, stop now and not after another epoch.
+        return self.admit()

@@ -6,7 +6,8 @@ The file has a header of 128 bytes, then an entry of 128 bytes for each slot (`E
     64: floor   72: number of slots ever used   80: boundary that is held back, plus 1
 
 Each change of a slot is one compare-and-swap of its word (`slotword.pxd`). A process that is killed or stopped at any
-point leaves either the old or the new word, and no other process has to wait for it.
+point leaves either the old or the new word, and no other process has to wait for it. A lock would not do: a rank that
+is stopped while it holds one would block the very recovery that is meant to go on without it.
 
 Rule 1: the *fence* is the lowest generation that may still change the slot. `begin` sets it to its own generation.
 `complete` requires that it is unchanged. `free` requires that it is not above the generation of the caller.
@@ -54,8 +55,8 @@ cdef enum:
     FLOOR = 8                   # positions in the header, in words
     USED = 9
     HELD_BACK = 10
-    _SHARED = -2                # an entry has its task plus 1, and 0 there means none
-    _RECENT = 8                 # a snapshot is compared with so many ranges; this is more than a task has snapshots
+    _SHARED = -2                # not -1: an entry stores its task plus 1, and 0 there means none
+    _RECENT = 8                 # how many ranges a snapshot is compared with; a task has fewer snapshots than this
 
 SIZE = _SIZE
 SHARED = _SHARED
@@ -88,13 +89,16 @@ cdef int check_generation(uint64_t generation) except -1:
 
 
 cdef void lift_fence(uint64_t* word, uint64_t generation) noexcept nogil:
-    """Prevent older generations from changing the slot. A failed swap means that another process succeeded: it ends."""
+    """Prevent older generations from changing a slot. A swap is retried only if another process has made progress."""
     cdef uint64_t now, state
     while True:
         now = load(word)
         state = state_of(now)
         if state == _DAMAGED or fence_of(now) >= generation:
             return
+
+        # We cannot stop the writer, but its `publish` will fail. The slot keeps its owner, who may still be copying
+        # into it, so no other process can use it while that owner lives (rule 6).
         if state == _WRITING:
             state = _REFUSED
         if swap(word, now, word_of(generation, cycle_of(now), state)):
@@ -102,9 +106,12 @@ cdef void lift_fence(uint64_t* word, uint64_t generation) noexcept nogil:
 
 
 cdef uint64_t check_of(const Entry* entry, uint64_t cycle) noexcept nogil:
-    """Return the checksum of an entry with a snapshot."""
+    """Return the checksum of an entry with a snapshot.
+
+    It includes the cycle, so the fields of an earlier snapshot in the same slot do not pass for those of this one.
+    """
     cdef uint64_t stamp[12]
-    memcpy(stamp, &entry.task, 88)
+    memcpy(stamp, &entry.task, 88)      # the 11 words from `task` to the end of `snapshot`
     stamp[11] = cycle
     return hash_bytes(stamp, 96)
 
@@ -132,8 +139,8 @@ cdef class SlotTable:
         PyObject_GetBuffer(memory, &self.view, PyBUF_WRITABLE)
         self.exported = True
         self.header = <uint64_t*>self.view.buf
-        if self.view.len < 2 * _SIZE or self.header[0] != MAGIC or self.view.len % _SIZE \
-                or <uint64_t>self.view.len // _SIZE - 1 != self.header[1]:
+        has_header = self.view.len >= 2 * _SIZE and self.header[0] == MAGIC
+        if not has_header or self.view.len % _SIZE or <uint64_t>self.view.len // _SIZE - 1 != self.header[1]:
             raise ValueError(f"{self.view.len} bytes are not a table of slots")
         self.capacity = <int>self.header[1]
         self.entries = <Entry*>(<char*>self.view.buf + _SIZE)
@@ -176,6 +183,9 @@ cdef class SlotTable:
         cdef uint64_t i, used
         check_generation(generation)
         with nogil:
+            # The floor alone is not enough. A rank of the old generation may read it, be descheduled, and then free a
+            # snapshot after this host has published its inventory. With the fence in the word of each slot, that rank's
+            # swap fails.
             lift(self.header + FLOOR, generation)
             used = self.used()
             for i in range(used):
@@ -199,7 +209,7 @@ cdef class SlotTable:
         cdef int i, used = <int>self.used()
         while self.indexed < used:
             i = self.indexed
-            self.indexed = i + 1                          # first: another thread may continue here
+            self.indexed = i + 1    # first, so that a thread that gets the GIL meanwhile does not index the slot twice
             self.by_task.setdefault(<int64_t>load(&self.entries[i].task) - 1, []).append(i)
         return self.by_task.get(task, [])
 
@@ -222,6 +232,9 @@ cdef class SlotTable:
             now = load(&self.entries[i].word)
             if state_of(now) == _EMPTY and self.seize(i, now, owner):
                 return i
+
+        # Several processes may race for the next unused entry. Swapping the task in decides the race, and only then is
+        # the entry counted in `used`, so that whoever finds it there also finds its task (rule 7).
         for i in range(<int>self.used(), self.capacity):
             if swap(&self.entries[i].task, 0, <uint64_t>task + 1):
                 lift(self.header + USED, i + 1)
@@ -239,27 +252,39 @@ cdef class SlotTable:
         cdef uint64_t now = load(&entry.word), state = state_of(now)
         if state not in (_MAKING, _FREE, _WRITING, _REFUSED) or cycle_of(now) != cycle:
             return False
+
+        # The owner stays the same, so skip the state TAKING, in which a kill would lose the slot (rule 6).
         if load(&entry.owner) == owner:
             return self.move(index, cycle, state, _MAKING)
         return self.seize(index, now, owner)
 
     cdef bint seize(self, int index, uint64_t now, uint64_t owner) except -1:
+        """Become the owner of a slot whose word was `now`. Return False if another process was faster."""
         cdef Entry* entry = self.at(index)
         cdef uint64_t before = state_of(now), cycle = cycle_of(now)
         cdef uint64_t next_cycle = (cycle + 1) % CYCLES
-        cdef bint is_new
+        cdef bint is_new, was_refused
         cdef int* more
+
+        # Allocate first. After the swap nothing may fail, or the slot would be ours without being listed in `own`, and
+        # no commit would free its snapshots.
         if self.num_own == self.room:
             more = <int*>realloc(self.own, (2 * self.room + 16) * sizeof(int))
             if more == NULL:
                 raise MemoryError
             self.own, self.room = more, 2 * self.room + 16
+
+        # The word and the owner cannot change in one swap. Without TAKING in between, a second process could see the
+        # new cycle together with the dead owner, and take the slot too. A failed swap is only retried if `raise_floor`
+        # caused it, which changes the fence and turns WRITING into REFUSED.
         while not swap(&entry.word, now, word_of(fence_of(now), next_cycle, _TAKING)):
-            now = load(&entry.word)                       # only the fence may have changed
+            now = load(&entry.word)
             if cycle_of(now) != cycle:
                 return False
-            if state_of(now) != before and not (before == _WRITING and state_of(now) == _REFUSED):
+            was_refused = before == _WRITING and state_of(now) == _REFUSED
+            if state_of(now) != before and not was_refused:
                 return False
+
         is_new = load(&entry.owner) != owner              # otherwise it is in `own`
         store(&entry.owner, owner)
         self.move(index, next_cycle, _TAKING, _MAKING)
@@ -271,6 +296,9 @@ cdef class SlotTable:
     def place(self, int index, uint64_t file, uint64_t start, uint64_t size):
         """Set the memory of a slot in state MAKING: `size` bytes from `start` in this file (rule 9)."""
         cdef Entry* entry = self.at(index)
+
+        # A kill between these stores must not leave the old size with the new position. That range might overlap
+        # another slot, and the next owner would write over its snapshot.
         store(&entry.size, 0)
         store(&entry.file, file)
         store(&entry.start, start)
@@ -335,7 +363,9 @@ cdef class SlotTable:
                 return _FENCED
             cycle = (cycle_of(now) + 1) % CYCLES
             if swap(word, now, word_of(generation, cycle, _WRITING)):
-                fence()                                   # the word must be visible before the new content
+                # Readers work as with a seqlock: they read the content and then check the word (rule 5). So the new
+                # word has to be visible before the first byte of the new content.
+                fence()
                 return cycle
 
     def complete(self, int index, uint64_t cycle, uint64_t generation, int64_t boundary, uint64_t wrote,
@@ -356,12 +386,15 @@ cdef class SlotTable:
         entry.snapshot = snapshot[0]
         entry.calls_done = 0
         entry.check = check_of(entry, cycle)
-        # The swap publishes everything written before it. Only a fence can have changed a word in state WRITING.
+
+        # The swap publishes everything written before it, so a rank that is killed earlier leaves no half-written
+        # snapshot that counts. There is no retry: only `raise_floor` changes the word of a slot that a live owner is
+        # writing.
         return 0 if swap(&entry.word, now, word_of(generation, cycle, _WHOLE)) else _FENCED
 
     cpdef void cancel(self, int index, uint64_t cycle) except *:
         """Cancel a write. The slot can be written again."""
-        self.at(index)
+        self.at(index)      # checks the index, which `move` does not
         self.move(index, cycle, _WRITING, _REFUSED)
 
     def free(self, int index, uint64_t cycle, uint64_t generation):
@@ -417,22 +450,26 @@ cdef class SlotTable:
     cdef int free_one(self, int index, int64_t boundary, uint64_t generation) noexcept nogil:
         cdef Entry* entry = &self.entries[index]
         cdef uint64_t now
-        cdef int64_t at
+        cdef int64_t saved
         while True:
             now = load(&entry.word)
-            at = <int64_t>load(<uint64_t*>&entry.snapshot.boundary)
-            if state_of(now) != _WHOLE or at >= boundary or at == <int64_t>load(self.header + HELD_BACK) - 1:
+            saved = <int64_t>load(<uint64_t*>&entry.snapshot.boundary)
+            if state_of(now) != _WHOLE or saved >= boundary:
                 return 0
+            if saved == <int64_t>load(self.header + HELD_BACK) - 1:
+                return 0                                  # a checkpoint is being written from it
             if entry.check != check_of(entry, cycle_of(now)):
                 return 0                                  # it is being changed, or is damaged
             if fence_of(now) > generation:
                 return _FENCED
+
+            # If the slot got a new snapshot after we read its boundary, the cycle has changed and this swap fails.
             if swap(&entry.word, now, word_of(fence_of(now), cycle_of(now), _FREE)):
                 return 0
 
     cpdef bint is_whole(self, int index, uint64_t cycle) except -1:
         """Return True if the snapshot of this cycle is still complete, so that data read from it is valid (rule 5)."""
-        fence()
+        fence()     # the caller's reads of the content must not move after the load below
         cdef uint64_t now = load(&self.at(index).word)
         return state_of(now) == _WHOLE and cycle_of(now) == cycle
 
@@ -445,8 +482,12 @@ cdef class SlotTable:
         copy[0] = entry[0]
         copy.word = now
         fence()
-        return copy.check == check_of(copy, cycle_of(now)) and state_of(load(&entry.word)) == _WHOLE \
-            and cycle_of(load(&entry.word)) == cycle_of(now)
+        if copy.check != check_of(copy, cycle_of(now)):
+            return False
+
+        # The slot may have been freed and reused during the copy. Compare state and cycle, not the whole word: a raised
+        # fence leaves the snapshot valid.
+        return state_of(load(&entry.word)) == _WHOLE and cycle_of(load(&entry.word)) == cycle_of(now)
 
     def whole(self, task=None):
         """Return each complete snapshot, of all tasks or one.
@@ -457,19 +498,22 @@ cdef class SlotTable:
             (task, boundary, generation, note, form, checksum, slot, cycle, file, start, size, parts, block, sizes).
         """
         cdef int i
-        cdef Entry one
-        cdef Snapshot* its = &one.snapshot
+        cdef Entry entry
+        cdef Snapshot* snapshot = &entry.snapshot
         cdef list result = []
         for i in range(<int>self.used()) if task is None else self.slots_of(task):
-            if self.copy_whole(i, &one):
+            if self.copy_whole(i, &entry):
                 result.append((
-                    <int64_t>one.task - 1, its.boundary, its.generation, its.note, its.form, its.checksum,
-                    i, cycle_of(one.word), one.file, one.start, one.size, its.parts, its.block, its.sizes,
+                    <int64_t>entry.task - 1, snapshot.boundary, snapshot.generation, snapshot.note, snapshot.form,
+                    snapshot.checksum, i, cycle_of(entry.word), entry.file, entry.start, entry.size, snapshot.parts,
+                    snapshot.block, snapshot.sizes,
                 ))
         return result
 
     def whole_ranges(self):
         """Return the complete snapshots of all tasks, as ranges of neighboring tasks that do not differ otherwise.
+
+        This is what a host publishes after a failure. Ranges keep it small when a rank has thousands of tasks.
 
         Returns
         -------
@@ -480,7 +524,7 @@ cdef class SlotTable:
         cdef Range* ranges = NULL
         cdef Range* more
         cdef Range found
-        cdef Entry one
+        cdef Entry entry
         cdef int64_t task
         cdef Py_ssize_t count = 0, room = 0, at
         cdef int i
@@ -488,11 +532,14 @@ cdef class SlotTable:
         try:
             for task in sorted(self.by_task.keys() - {_SHARED}):
                 for i in self.by_task[task]:
-                    if not self.copy_whole(i, &one):
+                    if not self.copy_whole(i, &entry):
                         continue
                     found.first, found.end = task, task + 1
-                    found.boundary, found.generation = one.snapshot.boundary, one.snapshot.generation
-                    found.note, found.calls_done = one.snapshot.note, one.calls_done
+                    found.boundary, found.generation = entry.snapshot.boundary, entry.snapshot.generation
+                    found.note, found.calls_done = entry.snapshot.note, entry.calls_done
+
+                    # Tasks come in ascending order, so only a range of the previous task can be extended, and those are
+                    # usually the last ones in the list. Missing one costs an additional range, nothing else.
                     for at in range(count - 1, max(count - 1 - _RECENT, -1), -1):
                         if continues(&ranges[at], &found):
                             ranges[at].end += 1
@@ -521,6 +568,8 @@ cdef class SlotTable:
         for i in self.slots_of(task):
             entry = &self.entries[i]
             if state_of(load(&entry.word)) == _WHOLE and load(&entry.snapshot.generation) <= generation:
+                # This field changes while the snapshot is complete, which is why the checksum leaves it out. It only
+                # grows, so a slow process cannot undo what a faster one has recorded.
                 lift(&entry.calls_done, calls_done)
 
     def calls_done(self, int index):
