@@ -1,4 +1,15 @@
-"""How a process of the job exits. MPI_Finalize waits for all ranks, so it waits forever for a dead one."""
+"""How a process of the job exits.
+
+MPI_Finalize waits for all ranks in a barrier of the launcher that does not tolerate failures, so it can wait forever
+for a dead one:
+https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_finalize.c#L284
+
+mpi4py calls it at the very end of the interpreter's shutdown, after all handlers of `atexit`:
+https://github.com/mpi4py/mpi4py/blob/4.1.0/src/mpi4py/MPI.src/atimport.pxi#L281
+
+After a loss we therefore let the program run to its end, and then leave through `os._exit` from an exit handler. That
+skips Python's flushing of files and MPI's removal of its shared memory, so this module does both.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +57,8 @@ READ_S = 0.02
 line of processes that exited at once in 7 of 37 runs, and in none of 56 runs in which they waited 2 ms."""
 
 _ALL_KNOW_S = 0.2
-"""How long the news of a relaunch may take to all ranks, in seconds. Without ULFM, MPI aborts those that it finds
-without a peer."""
+"""How long it may take until all ranks know of a relaunch, in seconds. Without ULFM, MPI aborts a rank that is still
+communicating when its peer exits."""
 
 _ALL_FAIL_S = 1.0
 """How long a rank that has failed outside a job lets the others run, in seconds. One of them may print the reason."""
@@ -66,7 +77,7 @@ def exit_now(status: int) -> NoReturn:
 
 
 def exit_for_relaunch() -> NoReturn:
-    """End this process because the next attempt takes over. Nothing of the program runs any more; from any thread."""
+    """End this process because the next attempt takes over. No exit handler runs. Any thread may call this."""
     flush_files()
     remove_own_segments(os.environ)
     time.sleep(READ_S if survives(os.environ) else _ALL_KNOW_S)
@@ -84,7 +95,8 @@ def end_all_ranks(communicator: Intracomm, status: int) -> None:
 def exit_forked_child(error: BaseException) -> NoReturn:
     """End a process that user code has forked, with the output and status that Python would give it.
 
-    It has no threads of taskgraph and is no rank. Its exception does not end the job.
+    Such a child is not a rank, so its exception must not end the job. It also lacks taskgraph's threads, so it cannot
+    take the regular way out, which waits for them.
     """
     if isinstance(error, SystemExit):
         if error.code is not None and not isinstance(error.code, int):
@@ -96,8 +108,11 @@ def exit_forked_child(error: BaseException) -> NoReturn:
 
 
 def flush_files() -> None:
-    """Write out what files still have in their buffers, as Python does when it ends."""
-    files = [one for one in gc.get_objects() if type(one) in (io.TextIOWrapper, io.BufferedWriter) and not one.closed]
+    """Flush the buffers of all open files, which `os._exit` would discard."""
+    # Python keeps no list of open files, so we ask the garbage collector. `isinstance` could run user code here,
+    # through the `__class__` of a proxy object.
+    buffered = (io.TextIOWrapper, io.BufferedWriter)
+    files = [file for file in gc.get_objects() if type(file) in buffered and not file.closed]
     for stream in (sys.stdout, sys.stderr, *files):
         if stream is not None:
             with suppress(OSError, ValueError):
@@ -115,7 +130,10 @@ class _Finished(NamedTuple):
 class _AfterExitHandlers:
     """Calls a function when Python has run all exit handlers, also those from before the import of taskgraph.
 
-    Python keeps the arguments of all handlers until the last one has returned, and this object is such an argument.
+    Handlers run in reverse order of registration, so calling `os._exit` from ours would skip the earlier ones, such as
+    that of `logging`. But CPython releases the arguments of all handlers only after the last one has returned. This
+    object is such an argument, so its finalizer runs at the right moment:
+    https://github.com/python/cpython/blob/002b033792a4fc5a74d44eb7d873d6758faaa033/Modules/atexitmodule.c
     """
 
     function: Callable[[], None] | None = None
@@ -128,8 +146,8 @@ class _AfterExitHandlers:
 class _Exit:
     """How this process exits when its program ends.
 
-    Python does not tell exit handlers the status that the process is about to exit with. So in the processes of a
-    launcher, the argument of `SystemExit` is noted.
+    Python does not tell exit handlers the status that the process is about to exit with. So in a process that a
+    launcher has started, we record the argument of each `SystemExit`.
 
     Attributes
     ----------
@@ -144,7 +162,7 @@ class _Exit:
     finished
         The last job, if it has a main rank.
     when_done
-        What has to be called once the program is done with that job. It gets how long the main rank may wait.
+        Called once the program is done with that job, with the time that the main rank may wait, in seconds.
     """
 
     def __init__(self) -> None:
@@ -159,14 +177,24 @@ class _Exit:
             os._exit = _exit_told
             print_refusals_once()
             self._note_driver(None)
-            if from_environment("supervised", os.environ):  # MPICH's launcher passes on what the supervisor has blocked
+
+            # The supervisor starts the launcher with these signals blocked, so that it survives a signal to all
+            # processes. MPICH's launcher passes that mask on, and the ranks would never see a request to stop.
+            if from_environment("supervised", os.environ):
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
+
+    @property
+    def _is_rank(self) -> bool:
+        """False in a forked child, which inherits this object and the exit handler but must not speak for the rank."""
+        return os.getpid() == self._pid
 
     def tell(self, status: int) -> None:
         """Tell the supervisor, if there is one, with which status the program ends."""
-        if self.attempt is not None and os.getpid() == self._pid:  # else the program has forked it: it is no rank
+        if not self._is_rank:
+            return
+        if self.attempt is not None:
             self.attempt.program_ends(status)
-        elif not self.has_job and os.getpid() == self._pid:
+        elif not self.has_job:
             self._note_driver(status)
 
     def _note_driver(self, status: int | None) -> None:
@@ -177,9 +205,9 @@ class _Exit:
                 attempt.note_driver(rank, status)
 
     def done_with_job(self, patience_s: float = BARRIER_S) -> None:
-        """Make the call that waits until the program is done with the last job."""
+        """Call `when_done`, at most once."""
         when_done, self.when_done = self.when_done, None
-        if when_done is not None and os.getpid() == self._pid:
+        if when_done is not None and self._is_rank:
             when_done(patience_s)
 
     def _has_failed(self, status: int) -> bool:
@@ -189,15 +217,22 @@ class _Exit:
         return status not in (0, self.finished.status) or _last_error() is not None
 
     def _end_others(self, status: int) -> None:
-        """End the launch, whose other ranks may wait for this one. In MPI_Finalize it would wait for them for ever."""
+        """End the launch after this rank has failed outside a job.
+
+        A regular exit could deadlock: this rank would wait for the others in MPI_Finalize, while they wait for it in
+        their next collective.
+        """
         launched, mpi, job = detect(os.environ), sys.modules.get("mpi4py.MPI"), self.finished
         waiter.excuse(0)
-        if launched is None or launched.size == 1 or mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
+        is_mpi_running = mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized()
+        if launched is None or launched.size == 1 or not is_mpi_running:
             return
+
         flush_files()
-        if job is not None and job.is_main:  # or its witness would take this exit for a death
+        if job is not None and job.is_main:  # release its witness (`main_rank`), which would report a death
             self.done_with_job(0.0)
         time.sleep(_ALL_FAIL_S if job is None or job.is_main else _MAIN_S)
+
         if (error := _last_error()) is not None and is_first_to_print(error):
             cause = (
                 "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
@@ -210,11 +245,13 @@ class _Exit:
     def leave(self, afterwards: _AfterExitHandlers) -> None:
         """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
         status = status_of_program()
-        if os.getpid() == self._pid and self._has_failed(status):
+        if self._is_rank and self._has_failed(status):
             self._end_others(status)
+
         status = self.status or status
         self.done_with_job()
         self.tell(status)
+
         if not self.without_mpi:
             finalize_if_asked()
         elif self.finished is None:  # the job has failed, and a further handler might wait for a rank that is gone
@@ -223,7 +260,7 @@ class _Exit:
             afterwards.function = lambda: self._exit_without_mpi(status)
 
     def _exit_without_mpi(self, status: int) -> NoReturn:
-        if os.getpid() == self._pid:
+        if self._is_rank:
             remove_own_segments(os.environ)
         flush_files()
         time.sleep(READ_S)
@@ -236,9 +273,12 @@ class _Exit:
 def fail_launch(status: int) -> NoReturn:
     """Exit outside a job, so that the other ranks end too, and the launcher returns a failure.
 
-    A launcher with ULFM ends no other rank, and does not tell them of an exit. ``MPI_Abort`` is no help, since the
-    launcher returns 0 if the caller was the last rank. So this rank announces its own death, which makes their calls of
-    MPI fail, and revokes the communicator of the last job, which keeps them from starting another.
+    A launcher with ULFM ends no other rank, and does not tell them of an exit. ``MPI_Abort`` is no help: in a
+    recoverable job PRRTE only notifies the other ranks, and returns 0 if the caller was the last rank.
+    https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/errmgr/dvm/errmgr_dvm.c#L501
+
+    So this rank revokes the communicator of the last job, which keeps the others from starting another (`note_job`).
+    Then it announces its own death, which makes their pending MPI calls fail.
     """
     remove_own_segments(os.environ)
     flush_files()
@@ -267,7 +307,7 @@ def note_finished(status: int, communicator: Intracomm, *, is_main: bool) -> Non
 
 
 def when_done_with_job(function: Callable[[float], None]) -> None:
-    """Call a function when the program ends, or starts its next job. It gets how long the main rank may wait."""
+    """Call a function when the program ends or starts its next job, with the time that the main rank may wait."""
     _exit.when_done = function
 
 
@@ -298,7 +338,7 @@ def _last_error() -> BaseException | None:
 
 
 def _exit_noted(status: Any = None, /) -> NoReturn:
-    """Exit as `sys.exit` does, which may make no `SystemExit` before Python ends."""
+    """Replace `sys.exit`, which may set the exception without creating the `SystemExit` object that we watch for."""
     raise SystemExit(status)
 
 
@@ -306,7 +346,10 @@ _exit_at_once = os._exit
 
 
 def _exit_told(status: int) -> NoReturn:
-    """Exit as `os._exit` does, which calls no exit handlers. Without this, the process would seem to be killed."""
+    """Replace `os._exit`, and report the status first.
+
+    `os._exit` runs no exit handlers, so the supervisor would hear nothing and conclude that the process was killed.
+    """
     if _exit.finished is not None and _exit.finished.is_main:
         _exit.done_with_job()
     _exit.tell(status & 0xFF)
@@ -323,7 +366,7 @@ def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool
     The parameters are those of `SupervisedAttempt.program_continues`.
     """
     attempt.program_continues(survived=survived, has_result=has_result)
-    forget_exit()  # the program has caught it
+    forget_exit()  # the program is still running, so it has caught any earlier `SystemExit`
     _exit.attempt = attempt
 
 
@@ -347,6 +390,7 @@ def final_barrier(communicator: Intracomm) -> bool:
     """
     from mpi4py import MPI
 
+    # The barrier is nonblocking so that it can have a time limit: MPI reports no failure for a host that is silent.
     until = time.monotonic() + BARRIER_S
     try:
         met = communicator.Ibarrier()
@@ -367,7 +411,12 @@ def exit_through_mpi(status: int, directory: HostDir) -> int:
     So a guard limits the time that MPI_Finalize may take.
     """
     me = Process.current()
-    others = {entry.process for entry in read_roster(directory)} - {me} | set(launchers(me))
+    ranks_here = {entry.process for entry in read_roster(directory)}
+    others = (ranks_here - {me}) | set(launchers(me))
+
+    # A plain timeout would be wrong, because another rank may rightly run its program for hours after the job. The
+    # guard's clock starts only when one of these processes has ended, which a pidfd shows without polling.
+    # https://man7.org/linux/man-pages/man2/pidfd_open.2.html
     descriptors = [open_pidfd(process) for process in others]
     exit_guard.limit(
         [descriptor for descriptor in descriptors if descriptor is not None and descriptor >= 0],

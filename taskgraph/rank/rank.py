@@ -1,4 +1,9 @@
-"""Runs one rank of a job under MPI: its start, its sidecar and worker, and its exit."""
+"""Runs one rank of a job under MPI: its start, its sidecar and worker, and its exit.
+
+The start is a sequence of collectives, and nothing recovers from a failure until it is over. A rank that raised an
+error on its own would leave the others waiting in the next collective. So the steps that can fail run inside
+`together`, which raises `StartFailed` on all ranks if they fail on any.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _TELL_S = 10.0
-"""How long ranks wait at most until one has printed that a rank was lost at the start, in seconds."""
+"""How long the other ranks wait at most for the one that prints why the job cannot start, in seconds."""
 
 _jobs = itertools.count()
 """The number of the next job that this process starts."""
@@ -95,12 +100,17 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
     exit_on_demand()
     done_with_job()
     if definition.config.needs.recovers_in_place:
-        waiter.need_ulfm()
+        waiter.need_ulfm()  # before MPI is initialized
+
     supervised = definition.config.supervised
     attempt = None if supervised is None else replace(SupervisedAttempt.decode(supervised), job=job)
     if attempt is not None:
         attempt.reached()
-    if (refusal := _refusal_of_transport()) is not None:  # before the first call of MPI, which may crash
+
+    # With ULFM over UCX, Open MPI may crash as early as MPI_Comm_dup and leave the other ranks waiting. So this is
+    # checked before the first MPI call, and rank 0 is identified by the environment.
+    # https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
+    if (refusal := _refusal_of_transport()) is not None:
         if attempt is not None:
             attempt.ended(refusal)
         if os.environ.get("OMPI_COMM_WORLD_RANK") == "0":
@@ -108,12 +118,14 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         else:
             _wait_for_launcher()
         return exit_without_mpi(refusal.status)
+
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
             communicator = open_communicator(is_first=job == 0)
         note_job()
         waiting.append(communicator)
+
         try:
             site = meet(communicator, definition.config, attempt, job)
             obstacle = None if attempt is not None else waiter.agree(from_all(communicator, waiter.report()))
@@ -122,11 +134,13 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 if definition.config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
                     warn_of_lost_daemons(communicator.size, site.machine_count, os.environ, sys.orig_argv)
                 _warn_of_slow_network(site)
+
             if (compare := definition.hooks.compare) is not None:
                 together(communicator, partial(compare, communicator))
             if (choose := definition.choose_checkpoints) is not None:
                 share = slice(site.rank, None, communicator.size)
                 definition = replace(definition, config=choose(share, partial(conclude, communicator)))
+
             directory, inherited = prepare_host(communicator, definition.config, site)
             until_keeper.close()  # from now on the keeper cleans up
             try:
@@ -143,7 +157,10 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 attempt.ended(ending)
             if communicator.rank == error.rank:
                 observer.failed(ending)
-            if communicator.size == 1:  # perhaps one of many: the launcher of another MPI may kill all at once
+
+            # Under the launcher of another MPI, every process believes that it is the only rank. That launcher may kill
+            # them all when the first one exits, before they have cleaned up.
+            if communicator.size == 1:
                 remove_own_segments(os.environ)
             return 1
         except Exception as error:
@@ -152,7 +169,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 raise
             until_keeper.close()
             remove_own_segments(os.environ)  # now: the launcher may kill all ranks as soon as one exits
-            if communicator.rank == min(set(range(communicator.size)) - set(lost)):
+            first_survivor = min(set(range(communicator.size)) - set(lost))
+            if communicator.rank == first_survivor:
                 why = f"MPI reports the loss of rank {', '.join(map(str, lost))}"
                 observer.failed(Ending(status=1, message=f"the job could not start: {why}"))
             else:
@@ -181,7 +199,10 @@ def _warn_of_slow_network(site: Site) -> None:
 
 
 def _wait_for_launcher() -> None:
-    """Wait until the launcher ends. It ends when the first rank exits, which must be the one that prints the reason."""
+    """Wait until the launcher ends.
+
+    It may kill all ranks as soon as one exits. If this one exited first, the reason might never be printed.
+    """
     launched_by = launchers(Process.current())
     until = time.monotonic() + _TELL_S
     while all(map(alive, launched_by)) and time.monotonic() < until:
@@ -192,7 +213,8 @@ def _wait_for_launcher() -> None:
 def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -> Iterator[list[Intracomm]]:
     """End the other ranks if this one exits because of an interrupt or a bug in taskgraph: they would wait for it.
 
-    The loss of another rank during the start is not handled here: it does not end a job that is launched again.
+    The caller appends the communicator to the yielded list once there is one. The loss of another rank during the
+    start is not handled here: it does not end a job that is launched again.
     """
     waiting: list[Intracomm] = []
     try:
@@ -216,16 +238,25 @@ def _run(
     directory: HostDir,
     inherited: Mapping[Host, InheritedSnapshots],
 ) -> int:
+    """Complete the start on a prepared host, run the job, and return its status."""
     config = definition.config
     if config.faults or config.proof is not None:
         together(communicator, lambda: probe(config, site, directory))
-    if config.record is not None:  # a mistake in it shall not show only at the end
+    if config.record is not None:  # report a bad path now, not when the job has finished
         together(communicator, partial(RecordPlace.at, config.record, config.name))
+
+    # This duplicates the communicator. That is a collective, so it has to happen while all ranks are still alive.
     main = MainRank(communicator, site) if config.needs.recovers_in_place else None
+
+    # Keep other runs of this name out before reading any checkpoint: by the claim in etcd, and, since another run may
+    # have its own etcd, by a heartbeat file in the store. A job without checkpoints has no such file.
     access = find_etcd(communicator, config, site, directory)
     coordinator = together(communicator, lambda: _join(config, site, access))
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
     with nullcontext() if heartbeat is None else closing(heartbeat):
+        # Decide where the tasks run and from which state: snapshots of an earlier attempt, a checkpoint, or the
+        # beginning. A checkpoint that does not match this program is refused here, before the job could write a newer
+        # one.
         placed = placed_by_user(communicator, definition)
         layout = lay_out(config, site, placed.primaries)
         resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat)
@@ -235,24 +266,33 @@ def _run(
             together(communicator, partial(compare, partial(conclude, communicator)))
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
+
+        # After a relaunch, a task may be placed on another host than the one that holds its snapshot.
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
         decision = replace(decision, weights=placed.weights) if placed.weights else decision
+
         board = EtcdBoard(coordinator, site.rank)
         definition = replace(definition, handed_over=handed_over, board=board)
         ledger, crowding = open_ledger(communicator, config, site, decision)
         if definition.hooks.joined is not None:
             definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
+
+        # Write the first decision to etcd. Every failover starts from a decision, so until this one exists no sidecar
+        # can act on a death.
         decision = begin(communicator, config, site, directory, coordinator, decision, resume_point.newest)
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
+
         shared = Shared.open(directory)
         has_grid = heartbeat is not None and config.checkpoint_every != "auto"
-        gate = Gate(
-            config.snapshot_grid, int(config.checkpoint_every) if has_grid else None, stride_length(decision.lookahead)
-        )
+        checkpoint_grid = int(config.checkpoint_every) if has_grid else None
+        gate = Gate(config.snapshot_grid, checkpoint_grid, stride_length(decision.lookahead))
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
         if checkpointing is not None and definition.hooks.with_checkpoints is not None:
             definition.hooks.with_checkpoints(checkpointing)
+
+        # The background threads stay up until `_leave` has returned, because choosing the main rank relies on what the
+        # sidecar knows of deaths and leases.
         background = BackgroundThreads(
             definition, site, directory, shared, coordinator, decision, observer, gate, ledger, crowding, checkpointing
         )
@@ -267,6 +307,8 @@ def _run(
 
 
 def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
+    """Claim the name of the job in etcd, and return the client for this rank's sidecar."""
+    # The claim has a client of its own, with the user's time limit. A sidecar gives a call up sooner, and retries.
     if site.rank == ROOT:
         with closing(EtcdCoordinator(access, config.name)) as patient:
             patient.claim(site.attempt_id)
@@ -285,7 +327,7 @@ def _checkpointing(
     if heartbeat is None:
         return None, None
     config, store = definition.config, heartbeat.store
-    shared.slots.room += 1
+    shared.slots.room += 1  # for the snapshot that is held back while a checkpoint is written from it
     files = TaskFiles(store, shared.slots, config.num_tasks)
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, resume_point)
@@ -350,6 +392,8 @@ def _worker(
 def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:
     """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
     needs = definition.config.needs
+
+    # Not earlier: nothing recovers from a death during the start, so the launcher has to see it and end the job.
     if needs.recovers_in_place:
         waiter.enter_job()
     try:
@@ -357,9 +401,11 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
             ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
+
     has_one_result = definition.returns_result and not needs.calls_engine and not ending.status
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
         ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
+
     if not ending.message:
         control.left()
         background.end_checkpoints(finished=True)
@@ -380,7 +426,11 @@ def _leave(
     survived = background.has_lost
     if not ending.message and not survived:
         worker.close()
+
+        # A rank may have died so late that no tombstone was written. Under ULFM the launcher lets the others run on,
+        # and they would hang in MPI_Finalize. The barrier fails instead.
         survived = survives(os.environ) and not final_barrier(communicator)
+
     if main is not None and not ending.message:
         main.choose(background.decision, background, has_results=worker.has_results)
         survived |= main.has_moved
@@ -389,12 +439,14 @@ def _leave(
         else:
             worker.hand_results_over(is_main=main.is_main)
             note_finished(ending.status, communicator, is_main=main.is_main)
+
     trace.reached("end", ending)
     waiter.leave_job()
     if site.attempt is not None and not ending.lost:  # the job must not be launched again
         tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)
         directory.mark_over()
+
     if ending.message or survived:
         return exit_without_mpi(ending.status)
     return exit_through_mpi(ending.status, directory)

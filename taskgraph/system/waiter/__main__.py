@@ -1,6 +1,7 @@
 """The program of a waiter: ``python -I -S .../taskgraph/system/waiter/__main__.py RANK_PID LAUNCHER_PID STAGE PMIX``.
 
-As a keeper does, it replaces the package's own ``__init__`` with an empty module, and so imports no NumPy.
+There is a waiter for every rank, so it has to be small. Like a keeper, it replaces the package's ``__init__`` with an
+empty module, and so imports no NumPy. ``-I -S`` keeps the user's ``PYTHONPATH`` and ``sitecustomize`` out of it.
 """
 
 import os

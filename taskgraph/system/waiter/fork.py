@@ -1,4 +1,4 @@
-"""Split the process that ``mpirun`` has started into a waiter and a rank, and tell the waiter how far the rank is."""
+"""Split the process that ``mpirun`` has started into a waiter and a rank, and keep the waiter informed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,23 @@ PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "__main__.py"
 
 @dataclass(slots=True)
 class _Outcome:
-    """What has come of `fork_waiter`."""
+    """The result of `fork_waiter`.
+
+    Attributes
+    ----------
+    is_wanted
+        Whether this rank needs a waiter for the job to survive its death.
+    has_option
+        Whether the launcher was given ``--with-ft``, which makes waiters unnecessary.
+    obstacle
+        Why this rank has no waiter. After `agree`, why some rank of the job has none.
+    stage
+        The memory that is shared with the waiter, if there is one.
+    after_job
+        The stage to return to when a job ends.
+    launcher
+        The pid of the waiter's parent.
+    """
 
     is_wanted: bool = False
     has_option: bool = False
@@ -55,7 +71,11 @@ class WaiterReport(NamedTuple):
 
 
 def fork_waiter() -> None:
-    """Give this rank of Open MPI 5 a waiter if it may need one and can have one. Then only the child returns."""
+    """Give this rank of Open MPI 5 a waiter if it may need one and can have one. In that case only the child returns.
+
+    This runs during ``import taskgraph``, before we know whether the program will start a job. So a failure is only
+    recorded here, and the job warns about it.
+    """
     environ = os.environ
     if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1" or variable_of("supervised") in environ:
         return
@@ -73,6 +93,8 @@ def fork_waiter() -> None:
 def need_ulfm() -> None:
     """Turn ULFM on for a job that recovers in place, if `fork_waiter` has left that open."""
     if _outcome.is_wanted and _outcome.obstacle is None and not survives(os.environ):
+        # Open MPI reads this setting once, while it initializes, and selects its transports accordingly.
+        # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_params.c#L444
         if obstacles.is_mpi_started():
             _outcome.obstacle = Obstacle("MPI was started before the job, on a machine with a fast network")
         else:
@@ -85,14 +107,21 @@ def report() -> WaiterReport:
 
 
 def agree(reports: Sequence[WaiterReport]) -> Obstacle | None:
-    """Take in the reports of all ranks. Return why the first one that needs a waiter has none, or None."""
-    if any(one.has_option for one in reports):
+    """Combine the reports of all ranks. Return why the first rank that needs a waiter has none, or None.
+
+    The death of one rank without a waiter ends the whole launch, so its obstacle applies to all ranks.
+    """
+    if any(report.has_option for report in reports):
         _outcome.has_option, _outcome.obstacle = True, None
         return None
-    _outcome.obstacle = next((one.obstacle for one in reports if one.obstacle is not None), None)
-    if survives(os.environ) and not all(one.has_ulfm for one in reports):
-        # MPI_Finalize would wait forever for the ranks without ULFM, and Open MPI has no public way to turn it off.
-        ctypes.c_bool.in_dll(ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__), "ompi_ftmpi_enabled").value = False
+    _outcome.obstacle = next((report.obstacle for report in reports if report.obstacle is not None), None)
+    if survives(os.environ) and not all(report.has_ulfm for report in reports):
+        # With ULFM, MPI_Finalize begins with a collective that ranks without ULFM never join, so it would wait forever.
+        # Open MPI has no public way to turn ULFM off, so we clear the variable that it checks. Looking the symbol up
+        # through mpi4py's module finds the libmpi that is really in use.
+        # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_finalize.c#L152
+        mpi_library = ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__)
+        ctypes.c_bool.in_dll(mpi_library, "ompi_ftmpi_enabled").value = False
         del os.environ[ULFM]
     return _outcome.obstacle
 
@@ -113,7 +142,7 @@ def outlives_ranks() -> bool:
 
 
 def parent_of_ranks() -> int:
-    """Return the pid of the process that has started this rank and the others of its host, past the waiter."""
+    """Return the pid of the process that started the ranks of this host, skipping the waiter."""
     return _outcome.launcher or os.getppid()
 
 
@@ -135,7 +164,7 @@ def leave_finalize_to_waiter() -> None:
 
 
 def excuse(status: int) -> None:
-    """Tell the waiter to hide an exit with this status from the launcher, in place of the last such status."""
+    """Tell the waiter to hide an exit with this status from the launcher. This replaces an earlier call."""
     if _outcome.stage is not None:
         _outcome.stage[1] = status
 
@@ -154,43 +183,65 @@ def _fork_with_ulfm(above: Sequence[Process]) -> Obstacle | None:
     """Turn ULFM on unless that has to wait for a job, and fork. Return the obstacle, or None in the child."""
     if not above or (library := obstacles.pmix_of(above[0])) is None:
         return Obstacle("its launcher is not that of an Open MPI with ULFM", allows_ulfm=False)
+
+    # ULFM is turned on even if the fork below turns out to be impossible. That can differ from rank to rank, whereas
+    # all ranks should initialize MPI with the same settings.
     if obstacles.may_start_with_ulfm(_program()):
-        os.environ[ULFM] = "1"  # whatever follows: that may differ between ranks, and their MPI must not
+        os.environ[ULFM] = "1"
+
     if above[0].pid != os.getppid():
         return obstacles.WRAPPER
     return obstacles.obstacle_to_fork() or _fork(above[0].pid, library)
 
 
 def _fork(launcher: int, library: str) -> Obstacle | None:
-    """Become the waiter of a child, in which None is returned. If that is unsafe, end the child and return why."""
-    waiter, generator = os.getpid(), random.getstate()
-    is_decided, undecided = os.pipe()  # the exec closes it
+    """Fork, become the waiter, and return None in the child. If that is unsafe, kill the child and return why."""
+    waiter, random_state = os.getpid(), random.getstate()
+
+    # Whether the fork was safe is known only afterwards (`obstacles.has_other_threads`). Until then the child must not
+    # run the program, or the program might run twice. So it blocks on a pipe whose last write end is closed by the
+    # parent's exec.
+    # https://man7.org/linux/man-pages/man7/pipe.7.html
+    read_end, write_end = os.pipe()
     with (
         open(memory_file("taskgraph-stage"), "r+b", buffering=0) as stage,
-        open(is_decided, "rb", buffering=0) as decision,
-        open(undecided, "wb", buffering=0) as pending,
+        open(read_end, "rb", buffering=0) as decision,
+        open(write_end, "wb", buffering=0) as pending,
         _signals_held(),
     ):
         stage.write(bytes([Stage.OUTSIDE, 0]))
-        with warnings.catch_warnings(action="ignore"):  # of threads, which are looked for below
+        with warnings.catch_warnings(action="ignore"):  # Python warns of threads; we check for them ourselves
             rank = os.fork()
         if rank:
             return _become_waiter(rank, launcher, stage.fileno(), library)
+
+        # The launcher takes the death of the waiter for that of the rank, so the rank must not outlive it. The kernel
+        # sends no signal if the parent has died before this call, and such a death also closes the pipe. Hence the
+        # check of the parent's pid.
+        # https://man7.org/linux/man-pages/man2/PR_SET_PDEATHSIG.2const.html
         signal_at_death_of_parent(signal.SIGKILL)
         pending.close()
         decision.read()
         if os.getppid() != waiter:
             os._exit(1)
-        random.setstate(generator)  # Python seeds it anew in a child
+
+        # Python reseeds `random` in a forked child, which would undo a `random.seed` that came before the import.
+        random.setstate(random_state)
         _outcome.stage, _outcome.launcher = mmap.mmap(stage.fileno(), 2), launcher
     return None
 
 
 def _become_waiter(rank: int, launcher: int, stage_file: int, library: str) -> Obstacle:
-    """Replace this process with a small one. If it returns or raises, the child has not run, and is gone."""
+    """Execute the waiter's program in this process. If this returns or raises, the child was killed before it ran.
+
+    Without the exec, the waiter would hold on to all memory that the program had allocated before the import.
+    """
     try:
         if not obstacles.has_other_threads():
             os.set_inheritable(stage_file, True)
+
+            # This setting survives the exec. With SIGCHLD, the launcher's death wakes the waiter in the same way as the
+            # rank's, and is not forwarded to the rank.
             signal_at_death_of_parent(signal.SIGCHLD)
             arguments = [PROGRAM, str(rank), str(launcher), str(stage_file), library]
             os.execv(sys.executable, [sys.executable, "-I", "-S", *arguments])
@@ -203,8 +254,14 @@ def _become_waiter(rank: int, launcher: int, stage_file: int, library: str) -> O
 
 @contextmanager
 def _signals_held() -> Iterator[None]:
-    """Block all signals, as the waiter needs, and let no child vanish without a status."""
+    """Block all signals, and make sure that the exit status of a child can be collected."""
+    # The signal mask and pending signals both survive an exec. So a signal that arrives while the waiter's interpreter
+    # starts stays pending until the waiter asks for it, and does not kill it.
+    # https://man7.org/linux/man-pages/man7/signal.7.html
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+
+    # If SIGCHLD is ignored, the kernel discards the status of a child, and waitpid fails.
+    # https://man7.org/linux/man-pages/man2/wait.2.html
     if ignores_children := signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     try:

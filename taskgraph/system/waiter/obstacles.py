@@ -1,4 +1,8 @@
-"""Why a rank can have no waiter."""
+"""The reasons why a rank cannot have a waiter.
+
+The user has not asked for a fork, so it must not change what the program does. Where it might, the rank runs without a
+waiter, and the job warns that it will not survive a death.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,13 @@ THREAD = _too_late("a thread was started")
 # --with-ft is no way out: a shell exits with 137 when its child is killed, and mpirun then returns that.
 WRAPPER = Obstacle("another program stands between mpirun and Python", "let that program exec Python", False)
 _DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
-"""jemalloc, which pyarrow and so pandas load, frees memory in this thread. It does without it after a fork."""
+"""jemalloc, which pyarrow and so pandas load, frees memory in this thread. It keeps working without it after a fork."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 _ULFM_SETTINGS = "share/openmpi/amca-param-sets/ft-mpi"  # a build without ULFM lacks this file
 
 
 def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obstacle | None:
-    """Return why the ranks of a command shall not turn ULFM on, or None. All ranks have to agree on that."""
+    """Return why the ranks of a command must not turn ULFM on, or None. All ranks should get the same answer."""
     if from_environment("waiter", environ) == 0:
         return Obstacle(f"{variable_of('waiter')} is off")
     if ULFM in environ and not survives(environ):
@@ -44,6 +48,10 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
         return Obstacle("the source of its driver shows only tg.steps")
     if is_mpi_started():
         return _too_late("MPI was started")
+
+    # ULFM restricts Open MPI to the PML ob1, and so rules out UCX and the MTLs that fast networks use. Between
+    # machines, it may therefore leave only TCP.
+    # https://github.com/open-mpi/ompi/blob/v5.0.10/contrib/amca-param-sets/ft-mpi
     if (setting := forced_transport((), environ)) is not None:
         return Obstacle(f"ULFM does not work with {setting}", allows_ulfm=False)
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
@@ -67,12 +75,19 @@ def is_mpi_started() -> bool:
 
 
 def outlives_ranks(launcher: Process) -> bool:
-    """Return whether a launcher was given ``--with-ft``. Its ranks cannot tell that from ``--mca mpi_ft_enable 1``."""
+    """Return whether a launcher was given ``--with-ft``.
+
+    The environment of a rank does not show it. ``--mca mpi_ft_enable 1`` also turns ULFM on in the ranks, but leaves a
+    launcher that ends the job at the first death.
+    """
     return any(word.partition("=")[0] == "--with-ft" for word in _read(f"/proc/{launcher.pid}/cmdline").split("\0"))
 
 
 def pmix_of(launcher: Process) -> str | None:
-    """Return the path of a launcher's PMIx library. None if it has none, or if its Open MPI shows no ULFM."""
+    """Return the path of a launcher's PMIx library. None if it has none, or if its Open MPI shows no ULFM.
+
+    A machine may have several copies of PMIx, and the one that the launcher has loaded is sure to be compatible.
+    """
     with suppress(OSError):
         program = Path(f"/proc/{launcher.pid}/exe").readlink()
         places = [*program.parents, *Path(os.environ.get("OMPI_LIBDIR_LOC", "/")).parents]
@@ -83,6 +98,9 @@ def pmix_of(launcher: Process) -> str | None:
 
 def obstacle_to_fork() -> Obstacle | None:
     """Return what this process has that a child would not inherit, or None. See also `has_other_threads`."""
+    # A forked child has only the calling thread, and inherits neither timers nor POSIX record locks. It also cannot
+    # wait for processes that were started earlier, since those remain children of the waiter.
+    # https://man7.org/linux/man-pages/man2/fork.2.html
     if threading.active_count() > 1:
         return THREAD
     if any(signal.getitimer(timer)[0] for timer in _TIMERS) or _read("/proc/self/timers"):
@@ -97,7 +115,8 @@ def obstacle_to_fork() -> Obstacle | None:
 def has_other_threads() -> bool:
     """Return whether this process has a thread that a child would miss.
 
-    Ask just after a fork. A library that is prepared for one, such as NumPy's OpenBLAS, has ended its threads then.
+    Call this just after a fork. A library that is prepared for forks, such as NumPy's OpenBLAS, has stopped its threads
+    by then. Checking before the fork would mistake these for an obstacle.
     """
     threads = [read_stat(int(thread)) for thread in os.listdir("/proc/self/task")]
     living = [thread for thread in threads if thread is not None and thread.condition is not Condition.GONE]
@@ -106,6 +125,7 @@ def has_other_threads() -> bool:
 
 def _has_children() -> bool:
     try:
+        # WNOWAIT leaves the status of a finished child for the program to collect.
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False

@@ -1,14 +1,18 @@
-"""What a rank tells its waiter, in two bytes of shared memory: its `Stage`, and an exit status that counts as 0."""
+"""What a rank tells its waiter: its `Stage`, and an exit status that counts as 0.
+
+These are two bytes of shared memory. The rank keeps them up to date, because it cannot report anything once it is
+killed, and the waiter reads them only after the rank has ended.
+"""
 
 from enum import IntEnum
 
 
 class Stage(IntEnum):
-    """How far a rank is, which decides what its end means."""
+    """How far a rank has come, which decides how the waiter treats its exit."""
 
     OUTSIDE = 0
-    """Before, between or after jobs. The launcher judges its end."""
+    """Before, between or after jobs. The waiter passes the rank's exit on to the launcher."""
     IN_JOB = 1
-    """In a job that can go on without it. Any end is a death."""
+    """In a job that can go on without it. Any exit counts as a death, even one with status 0."""
     WITHOUT_MPI = 2
     """After a job that has lost a rank. It exits without ``MPI_Finalize``, which the launcher takes for a failure."""
