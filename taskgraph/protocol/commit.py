@@ -33,8 +33,10 @@ from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.protocol.strides import UNBOUNDED, Strides
 from taskgraph.protocol.tree import tree_place
 
+# `taskgraph._native.fast_commit` has the first two layouts as C structs. A rank on the fast path exchanges messages
+# with ranks that are not, so change both together.
 _CONTRIBUTION = struct.Struct("<qQ?BQqqBB?")
-_VERDICT = struct.Struct("<q?BqqBB?")
+_COMMIT = struct.Struct("<q?BqqBB?")
 _WATERMARKS = struct.Struct("<qq")
 
 
@@ -87,19 +89,23 @@ class Contribution(NamedTuple):
         return cls(*_CONTRIBUTION.unpack(data))
 
     def merged(self, others: Collection[Contribution]) -> Contribution:
-        """Return the contribution of this rank and `others` together."""
+        """Return the contribution of this rank and `others` together.
+
+        Every field is combined by an associative and commutative operation. So the commit depends neither on the order
+        in which messages arrive nor on the shape of the tree, which changes when a rank dies.
+        """
         _, idle, last, status, balance, safe, called, vote, length, lockstep = zip(self, *others, strict=True)
         return Contribution(
-            self.epoch,
-            reduce(and_, idle),
-            any(last),
-            max(status),
-            sum(balance) % 2**64,
-            min(safe),
-            min(called),
-            max(vote),
-            min(length),
-            any(lockstep),
+            epoch=self.epoch,
+            idle=reduce(and_, idle),
+            last=any(last),
+            status=max(status),
+            balance=sum(balance) % 2**64,
+            safe=min(safe),
+            committed_called=min(called),
+            vote=max(vote),
+            length=min(length),
+            needs_lockstep=any(lockstep),
         )
 
 
@@ -133,12 +139,12 @@ class Commit(NamedTuple):
 
     def encode(self) -> bytes:
         """Encode the message to the children."""
-        return _VERDICT.pack(*self)
+        return _COMMIT.pack(*self)
 
     @classmethod
     def decode(cls, data: bytes) -> Commit:
         """Decode the message of the parent. Raises struct.error if it is malformed."""
-        return cls(*_VERDICT.unpack(data))
+        return cls(*_COMMIT.unpack(data))
 
 
 class Watermarks(NamedTuple):
@@ -223,15 +229,27 @@ def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
     if merged.balance:
         return None
     last = merged.last or (epochs is not None and merged.epoch + merged.length >= epochs)
-    busy = merged.length - 1 if last else merged.length  # the epochs in which some task has to compose something
-    if merged.idle % 2**busy:
-        epoch = merged.epoch + next(bit for bit in range(busy) if merged.idle >> bit & 1)
-        raise GraphError(
-            f"no task composed anything in epoch {epoch}: compose a processor, or call ctx.shutdown()", epoch=epoch
-        )
-    watermarks = merged.safe, merged.committed_called
-    status = merged.status if last else 0
-    return Commit(merged.epoch, last, status, *watermarks, merged.vote, merged.length, merged.needs_lockstep)
+
+    # A program that has run out of work and forgotten to call `shutdown` would commit empty epochs forever. Only the
+    # last epoch may be empty, since a task may do nothing in it but ask for the end.
+    must_compose = merged.length - 1 if last else merged.length
+    for offset in range(must_compose):
+        if merged.idle & (1 << offset):
+            epoch = merged.epoch + offset
+            raise GraphError(
+                f"no task composed anything in epoch {epoch}: compose a processor, or call ctx.shutdown()", epoch=epoch
+            )
+
+    return Commit(
+        epoch=merged.epoch,
+        last=last,
+        status=merged.status if last else 0,
+        safe=merged.safe,
+        committed_called=merged.committed_called,
+        vote=merged.vote,
+        length=merged.length,
+        needs_lockstep=merged.needs_lockstep,
+    )
 
 
 class CommitTree:
@@ -372,7 +390,10 @@ class CommitProgress:
         self.exit_status = replication.ends_with(decision, epochs, NO_END)
         self.end_boundary = decision.boundary if self.exit_status != NO_END else -1
         self.acted = False
-        self._awaits_first = decision.generation > 0  # after a failover, nothing received from the root yet
+
+        # After a failover, the resume boundary may not be safe until new backups have their copies. The ranks report
+        # that as soon as it happens, and do not wait for the first commit, which is a whole epoch away.
+        self._awaits_first = decision.generation > 0
 
     @property
     def commit_point(self) -> CommitPoint:
@@ -385,7 +406,8 @@ class CommitProgress:
     def final(self) -> Epoch:
         """All epochs below are committed and cannot be undone: ``committed`` may be called.
 
-        The safe boundary may be received before the commit.
+        A rank takes its snapshot before the commit, so it may learn that a boundary is safe while the epoch before it
+        is not committed. That epoch may still turn out to have a wrong graph.
         """
         return min(self.safe, self.committed)
 
@@ -426,6 +448,8 @@ class CommitProgress:
         merged = self.tree.contributed(source, contribution, own, actions)
         if merged is not None:
             self._decide(merged, actions)
+
+        # A complete subtree shows as a message to the parent, or, at the root, as the merged contribution.
         return len(actions) > before or merged is not None
 
     def _decide(self, merged: Contribution, actions: list[RankAction]) -> None:
@@ -437,6 +461,7 @@ class CommitProgress:
 
     def decided(self, commit: Commit, actions: list[RankAction]) -> None:
         """Act on a commit, and pass it on to the children."""
+        # The children come first, because their whole subtrees are waiting.
         if not self.tree.is_leaf:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
         self.committed = commit.epoch + commit.length
@@ -447,12 +472,16 @@ class CommitProgress:
         if commit.last:
             self.end_boundary, self.exit_status = self.committed, commit.status
         self.advance(commit.safe, commit.committed_called, actions)
+
+        # `exit` waits until the last boundary is safe, so that boundary needs a snapshot whatever the plan says.
         if commit.last:
             self._snapshots.must_have(self.end_boundary)
 
     def advance(self, safe: Epoch, committed_called: Epoch, actions: list[RankAction]) -> None:
         """Raise the watermarks of the job. Only this frees snapshots."""
         self.acted = True
+
+        # Watermarks arrive both down the tree and with copies of snapshots, so an older one may come after a newer one.
         self.safe = max(self.safe, safe)
         self.committed_called = max(self.committed_called, committed_called)
         actions.append(RecordCommit(self.commit_point))
@@ -468,6 +497,9 @@ class CommitProgress:
         own
             Returns the watermarks of this rank. Called only if a rank may be waiting, which is rare.
         """
+        # Normally watermarks travel with the next commit and cost no message. That is not enough at the end of the job,
+        # where no further commit comes, or when a rank lacks a slot: it cannot begin the next epoch until a newer
+        # boundary is safe, so the job would hang.
         if self._awaits_first or self.end_boundary >= 0 or self._may_lack_slot:
             lowest = self.tree.send_watermarks(own, actions)
             has_risen = lowest.safe > self.safe or lowest.committed_called > self.committed_called

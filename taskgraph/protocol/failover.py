@@ -1,7 +1,12 @@
 """Failover: from the death of a rank to the next generation, as each sidecar sees it.
 
 A sidecar runs on each rank and in the keeper of each host. Each of its writes to etcd is idempotent, or creates a key
-that must be absent. So any sidecar may write, and the first write counts. The rules:
+that must be absent. So any sidecar may write, and the first write counts. There is no leader, whose own death would
+need another protocol. This rests on etcd executing transactions atomically and in one order. Its watches promise less:
+an event may arrive after any delay, so whatever a sidecar knows may be stale, and the conditions that matter are
+checked in the transaction (https://etcd.io/docs/v3.5/learning/api_guarantees/).
+
+The rules:
 
 1. Only a tombstone of a rank that the newest decision lists starts the next generation, or the request for a move.
 2. A host first fences the old generation, then publishes its snapshots.
@@ -13,7 +18,7 @@ that must be absent. So any sidecar may write, and the first write counts. The r
 7. A sidecar that has slept, or whose own host is silent, reports no host as silent until one lease has passed. All
    hosts may have slept together.
 8. A keeper reports no host as silent while all ranks of its own host are stopped. The whole job may be stopped.
-9. A job that does not recover in place has no next generation. A host ends it in place of publishing.
+9. A job that does not recover in place has no next generation. A host ends it instead of publishing.
 """
 
 from __future__ import annotations
@@ -204,7 +209,8 @@ class DeathReports:
     ) -> list[Write]:
         """Add a report for the ranks that have none yet. Return the writes.
 
-        The report of a silent host does not replace other evidence, because etcd may refuse it.
+        A pending report of a silent host does not suppress other evidence for the same ranks. etcd refuses that report
+        if the host renews its lease, and a rank that has really died there would then never get its tombstone.
 
         Parameters
         ----------
@@ -215,8 +221,8 @@ class DeathReports:
         working
             The task and epoch whose code the ranks ran when they died, if known.
         """
-        lasting = self._pending if host is not None else [report for report in self._pending if report.host is None]
-        reported = {rank for report in lasting for rank in report.tombstone.ranks}
+        covering = self._pending if host is not None else [report for report in self._pending if report.host is None]
+        reported = {rank for report in covering for rank in report.tombstone.ranks}
         new = tuple(sorted(rank for rank in ranks if rank not in dead and rank not in reported))
         if not new:
             return []
@@ -255,7 +261,9 @@ class DeathReports:
     def to_retry(self, dead: Collection[Rank]) -> list[Write]:
         """Return the refused writes to repeat, without ranks that have a tombstone by now.
 
-        Drop reports whose ranks all have a tombstone.
+        A report is one transaction, which etcd refuses as a whole if any of its ranks already has a tombstone. The same
+        write would be refused again, so it is repeated only once the watch has shown which rank that was. Reports whose
+        ranks all have a tombstone are dropped.
         """
         writes = []
         pending = []
@@ -308,9 +316,9 @@ def _poisoned_ending(work: RunningCode, deaths: list[Tombstone]) -> Ending:
 STAGGER_S = 0.05
 """Each sidecar in the order waits at least this much longer than the one before it, in seconds."""
 DECIDERS = 8
-"""So many positions in that order get the inventories. If all did, a failure would cost hosts times ranks events."""
+"""How many positions in that order get the inventories. If all did, a failure would cost hosts times ranks events."""
 _BLIND_STAGGERS = 10
-"""A sidecar without the inventories cannot see that its host has published, so it waits so many times as long."""
+"""A sidecar without the inventories cannot see that its host has published, so its delay is multiplied by this."""
 
 
 class Failover:
@@ -403,11 +411,16 @@ class Failover:
         return bool(self._newly_dead) or (self._newest is not None and self._newest.generation + 1 in self._moves)
 
     def has_died(self, rank: Rank) -> bool:
-        """Return True if a rank has died, and has not just left before the others after the end of the job."""
+        """Return True if a rank has died, as opposed to having exited normally after the end of the job."""
         tombstone = self._dead.get(rank)
-        if tombstone is None or self._dead_before_end is None or rank in self._dead_before_end:
-            return tombstone is not None
-        return tombstone.evidence is Evidence.PROCESS  # its keeper knows who has left
+        if tombstone is None:
+            return False
+        if self._dead_before_end is None or rank in self._dead_before_end:
+            return True
+
+        # After the end, a regular exit looks like a death to MPI, and the lease of a finished host expires. Only a
+        # sidecar on the rank's own host knows whether it has left in order.
+        return tombstone.evidence is Evidence.PROCESS
 
     def must_write(self, generation: Generation) -> bool:
         """Return True if the status must be in etcd before any rank leaves. Called at `Conclude`.
@@ -436,6 +449,8 @@ class Failover:
                     self._silent.add(host)
                     self._report_silent_host(host, actions)
                 case etcd_keys.HostKnown(host):
+                    # Our own lease had expired, so the other hosts may have been suspended or cut off just like this
+                    # one. Give them time to renew theirs (rule 7).
                     if host == self._sidecar_id.host and host in self._silent:
                         actions += self.after_suspension()
                     self._silent.discard(host)
@@ -444,16 +459,22 @@ class Failover:
                 case etcd_keys.Ended(ending):
                     self._ending = ending
                     self._dead_before_end = frozenset(self._dead)
+
+        # Act only after the whole batch. A later change may be the decision that an earlier tombstone calls for.
         self._advance(actions)
         return tuple(actions)
 
     def resync(self, everything: Iterable[etcd_keys.JobEvent]) -> FailoverActions:
         """Process the complete content of etcd: at the start, and whenever events may have been missed.
 
-        Write again what etcd has lost (`etcd_keys.is_put_back`).
+        Write again what etcd has lost (`etcd_keys.is_put_back`). Some releases of etcd confirm a write before it is in
+        their log, and may restart without it: https://github.com/etcd-io/etcd/issues/14370
         """
+        # Decisions come first, because the other keys are interpreted against the newest one.
         changes = sorted(everything, key=lambda item: not isinstance(item, etcd_keys.Decided))
         actions = list(self.process(changes))
+
+        # An expired lease is a deleted key. If we have missed that event, only the absence of the key shows it.
         known = {item.host for item in changes if isinstance(item, etcd_keys.HostKnown)}
         actions += self.process([etcd_keys.HostSilent(host) for host in self._live_hosts if host not in known])
         if self._newest is not None and not self.over:
@@ -485,10 +506,16 @@ class Failover:
         if self._newest is not None and decision.generation <= self._newest.generation:
             return
         self._newest = decision
+
+        # The decision may list ranks that died while it was being made. Their tombstones will not be announced again,
+        # so they end the new generation right away.
         self._newly_dead = {rank for rank in self._dead if rank in decision.host_of}
         self._live_hosts = Counter({host: len(ranks) for host, ranks in decision.ranks_of.items()})
         self._live_hosts.subtract(decision.host_of[rank] for rank in self._newly_dead)
-        self._live_hosts = +self._live_hosts
+        self._live_hosts = +self._live_hosts  # drops the hosts with a count of 0
+
+        # The floor is raised before the main thread gets the decision. This sidecar may not have fenced the old
+        # generation, for example if it has seen the tombstone and the decision in one batch.
         self._fenced = max(self._fenced, decision.generation)
         actions.append(RaiseFloor(decision.generation))
         if self._sidecar_id.rank is None or self._sidecar_id.rank in decision.host_of:
@@ -514,6 +541,9 @@ class Failover:
 
         Withdraw the reports of silent hosts, and make no new ones until one lease has passed.
         """
+        # When a suspended job wakes up, all its leases have expired. Each host would declare the others dead before
+        # they could renew. The waits are counted, so that the timer of an earlier pause does not cut short that of a
+        # later one.
         self._death_reports.withdraw_silent()
         self._lease_waits += 1
         return (Wait(self._lease_s, DelayedWork(WorkKind.TRUST_LEASES, 0)),)
@@ -543,9 +573,9 @@ class Failover:
         if evidence is Evidence.PEER:
             held = self._death_reports.hold(ranks, self._dead, died_at)
             return tuple(Wait(STAGGER_S, DelayedWork(WorkKind.REPORT_FAILED_RANK, 0, rank=rank)) for rank in held)
-        writes = (
-            [] if self.over else self._death_reports.add(ranks, self._dead, evidence, detail, died_at, working=working)
-        )
+        if self.over:
+            return ()
+        writes = self._death_reports.add(ranks, self._dead, evidence, detail, died_at, working=working)
         return tuple(Transact(write) for write in writes)
 
     def _report_silent_host(self, host: Host, actions: list[FailoverAction]) -> None:
@@ -558,10 +588,11 @@ class Failover:
         """Return True if this sidecar should report the host as silent."""
         if self._newest is None or host not in self._silent or not self._live_hosts[host]:
             return False
-        may_have_slept = self._lease_waits > 0 or self._all_stopped or self._sidecar_id.host in self._silent
-        return self._sidecar_id.host in self._live_hosts and may_report_silent(
-            self._sidecar_id.host, host, may_have_slept
-        )
+        own = self._sidecar_id.host
+        if own not in self._live_hosts:  # a host that was given up must not take the survivors with it
+            return False
+        may_have_slept = self._lease_waits > 0 or self._all_stopped or own in self._silent
+        return may_report_silent(own, host, may_have_slept)
 
     def stands(self, write: Write) -> bool:
         """Return True if the transaction is still needed. A report of a silent host may have been withdrawn."""
@@ -572,7 +603,8 @@ class Failover:
         actions: list[FailoverAction] = []
         host = None if done else self._death_reports.refuse(write)
         if host is not None:
-            # Not at once: the news that the host is back, or that its ranks have tombstones, may still be on its way.
+            # Either the host is back or its ranks have tombstones, but the watch may not have told us yet. Checking
+            # again at once would send the same doomed transaction in a loop.
             assert self._newest is not None
             actions.append(Wait(STAGGER_S, DelayedWork(WorkKind.REPORT_SILENT_HOST, self._newest.generation, host)))
         self._advance(actions)
@@ -608,6 +640,8 @@ class Failover:
             actions.append(LeaveDead(self._dead[own], status))
 
     def _fence(self, generation: Generation, actions: list[FailoverAction]) -> None:
+        # The floor is raised before the host publishes (rule 2). A rank of the old generation may still be running, and
+        # its next commit could otherwise free a snapshot that the inventory lists and the decision then chooses.
         if self._fenced < generation:
             self._fenced = generation
             actions.append(RaiseFloor(generation))
@@ -620,16 +654,21 @@ class Failover:
             self._stagger(DelayedWork(WorkKind.END_JOB, generation), self._position_without_hosts(), actions)
 
     def _schedule_publishing(self, generation: Generation, actions: list[FailoverAction]) -> None:
-        if not self._recovers_in_place:
+        if not self._recovers_in_place:  # one host is enough to end the job (rule 9), so all share one line
             position = self._position()
+        elif self.decides:
+            position = self._position_on_host()
         else:
-            position = self._position_on_host() * (1 if self.decides else _BLIND_STAGGERS)
+            position = self._position_on_host() * _BLIND_STAGGERS
         self._stagger(DelayedWork(WorkKind.PUBLISH, generation), position, actions)
 
     def publish(self, generation: Generation, state: HostState) -> FailoverActions:
         """Publish the state that the host had when its floor was raised to `generation`."""
         if self.over or self._newest is None or generation <= self._newest.generation:
             return ()
+
+        # Some ranks may already have left the finished job with its result. A recovery would continue without them
+        # (rule 5).
         over = state.over
         if over is not None and answers_with_status(over, self._newest.generation):
             return (Transact(_end_job(over.generation, Ending(status=over.status))),)
@@ -648,6 +687,9 @@ class Failover:
 
     def _all_published(self, generation: Generation) -> bool:
         published = self._inventories.get(generation, {})
+
+        # A missing inventory might list the only snapshot of a task, so the decision waits for every live host. If one
+        # never publishes because it has died, its tombstones remove it from the live hosts.
         return len(published) >= len(self._live_hosts) and self._live_hosts.keys() <= published.keys()
 
     # ---- staggered work ----
@@ -659,12 +701,16 @@ class Failover:
     def _position_without_hosts(self) -> int:
         """Return the position among all when no host has a live rank: keepers come first."""
         assert self._newest is not None
-        return (
-            0 if self._sidecar_id.rank is None else 1 + sum(rank < self._sidecar_id.rank for rank in self._newest.live)
-        )
+        if self._sidecar_id.rank is None:
+            return 0
+        return 1 + sum(rank < self._sidecar_id.rank for rank in self._newest.live)
 
     def _position_on_host(self) -> int:
-        """Return the position on the host: the keeper and the first live rank have position 0."""
+        """Return the position on the host: the keeper and the first live rank have position 0.
+
+        Both go first because either may be unable to: the keeper may have been killed, and the rank's sidecar does not
+        run while user code holds the GIL.
+        """
         assert self._newest is not None
         if self._sidecar_id.rank is None:
             return 0
@@ -676,8 +722,12 @@ class Failover:
             self._do(work, actions)
             return
         assert self._newest is not None
-        # In a large job the news that the work is done takes its time, and all whose turn came first would repeat it.
-        actions.append(Wait(max(STAGGER_S, crowds.spread_s(len(self._newest.live)) / DECIDERS) * position, work))
+
+        # The delays only save work: a second write of the same key is refused. In a large job etcd needs longer to tell
+        # all sidecars that the work is done, and each whose turn came before that would repeat it. So the turns get
+        # longer too.
+        turn_s = max(STAGGER_S, crowds.spread_s(len(self._newest.live)) / DECIDERS)
+        actions.append(Wait(turn_s * position, work))
 
     def delay_passed(self, work: DelayedWork) -> FailoverActions:
         """Do the work of a `Wait` whose delay has passed, unless another sidecar has done it."""
@@ -697,6 +747,7 @@ class Failover:
         return tuple(actions)
 
     def _do(self, work: DelayedWork, actions: list[FailoverAction]) -> None:
+        """Do work if it is still needed. Timers are never cancelled, so everything is checked again here."""
         if work.kind is WorkKind.END_JOB:
             if not self.over and not self._live_hosts:
                 actions.append(FenceAndPublish(work.generation))
@@ -716,6 +767,7 @@ class Failover:
         elif self._all_published(work.generation):
             actions.append(Transact(self._decide(self._newest)))
         else:
+            # etcd has lost an inventory during the delay. Let `_schedule_decision` start over once it is back.
             self._decision_scheduled = self._newest.generation
 
     def _no_rank_left(self) -> Ending:
@@ -742,6 +794,7 @@ class Failover:
 
 
 def _end_job(generation: Generation, ending: Ending) -> Write:
+    """Return the write that ends the job, unless another sidecar has started the next generation meanwhile."""
     return etcd_keys.end_job(ending, etcd_keys.excluded_by_decision(generation))
 
 

@@ -3,7 +3,8 @@
 `FastMember` is the member that jobs use. In nearly all epochs every rank finishes, no task asks for the end, and each
 snapshot is safe in time. These epochs take the fast path: a few numbers are enough, which compiled code keeps
 (`CommitState`). Any other event goes to `Member`, which first takes over these numbers. Invariant: the fast path
-returns exactly the actions that `Member` would return.
+returns exactly the actions that `Member` would return. So the rules need to be checked for `Member` alone, and
+``tests/native/test_fast_member.py`` compares the two on random events.
 """
 
 from __future__ import annotations
@@ -192,6 +193,7 @@ class FastMember(Member):
     @property
     def plan(self) -> SnapshotPlan:
         """The boundaries with a snapshot. Any thread may read it."""
+        # The attribute is read only once, because the main thread may set it to None while another thread is here.
         fast, plan = self.fast_commit, super().plan
         return plan if fast is None or plan.every else SnapshotPlan(None, fast.chosen, self._choices + fast.choices)
 
@@ -218,7 +220,7 @@ class FastMember(Member):
 
     @property
     def saved(self) -> Epoch:
-        """The newest boundary that this rank has saved if that was due, and the others too unless they lack a slot."""
+        """The newest committed boundary up to which this rank has taken all snapshots that were due."""
         return super().saved if self.fast_commit is None else self.fast_commit.committed
 
     @property
@@ -254,12 +256,17 @@ class FastMember(Member):
         fast = self.fast_commit
         if fast is not None and (asked != NO_END or reached is not None or needs_lockstep):
             self._catch_up(fast)
-        if fast is None or self.fast_commit is None:
+            fast = None
+        if fast is None:
             return super().finished(idle, asked, balance, vote, reached, needs_lockstep)
+
+        # Read these before the event. At the root it may commit the epoch at once, but `Member` would have taken and
+        # sent the snapshot before that commit.
         boundary, called, commit_point = self.strides.after(fast.committed), fast.called, self._commit_point(fast)
         actions = self._after(fast, partial(fast.finished, idle, balance, vote))
         if actions is None:
             return super().finished(idle, asked, balance, vote)
+
         due = replication.due(boundary, self.plan, self._tasks)
         if not due:
             return actions
@@ -355,12 +362,16 @@ class FastMember(Member):
     def _try_fast_path(self) -> None:
         """Begin the fast path if the running stride is not the last, and nothing is left over from before it."""
         place, progress = self._tree.place, self._progress
+
+        # `CommitState` has one number where `Member` has one for each task, child or snapshot. So it can only take over
+        # when these agree.
         if progress.committed != self.boundary or self.strides.after(self.boundary) == self._epochs:
             return
         if not progress.is_settled or not self._snapshots.are_settled(progress.safe, progress.plan):
             return
         if (called := self._callbacks.level(progress.safe)) is None:
             return
+
         backups = self._snapshots.backups
         self._sends_copies, self._choices = bool(backups), progress.plan.choices
         self.fast_commit = self._make_fast_commit(
@@ -393,12 +404,25 @@ class FastMember(Member):
             self._tree.catch_up(Watermarks(*fast.reported_watermarks), fast.child_watermarks)
             self._snapshots.catch_up(fast.committed, fast.safe, self.generation, self._progress.plan)
             self._callbacks.catch_up(fast.called_then if fast.has_finished else fast.called)
+
+        # Acknowledgements are replayed in two parts: those that had arrived when this rank finished, and the later ones
+        # after `finished`. `Member` then computes its contribution from the same watermarks as the fast path did.
         acked = fast.acked
         for task, backup, when_finished, _ in acked:
             self._acked(backup, task, when_finished)
         length = self.strides.after(fast.committed) - fast.committed
         for child, (idle, balance, safe, called, vote) in fast.contributions.items():
-            contribution = Contribution(fast.committed, idle, False, 0, balance, safe, called, vote, length)
+            contribution = Contribution(
+                epoch=fast.committed,
+                idle=idle,
+                last=False,
+                status=0,
+                balance=balance,
+                safe=safe,
+                committed_called=called,
+                vote=vote,
+                length=length,
+            )
             self._progress.contributed(child, contribution, self._watermarks, [])
         if fast.has_finished:
             super().finished(fast.idle, NO_END, fast.balance, fast.vote)
@@ -411,6 +435,7 @@ class FastMember(Member):
 
     def _stop_fast_path(self) -> None:
         if self.fast_commit is not None:
+            # The committer has its own reference to this state, and may be waiting for a commit further up the stack.
             self.fast_commit.stop()
             self._progress.plan = self.plan
         self.fast_commit = None

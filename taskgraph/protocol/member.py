@@ -8,6 +8,9 @@ Rule 2: an epoch begins when the one before is committed and its snapshot, if on
 lookahead the same holds for strides of epochs, but one stride earlier (`taskgraph.protocol.strides`).
 Rule 3: ``init``, ``committed`` and ``exit`` are never called while an epoch runs.
 
+Nothing here does I/O or reads a clock, so the simulator can run this very code through random schedules of failures.
+The order of the returned actions matters: the worker may die, or find its generation over, between any two of them.
+
 Jobs use a subclass with a fast path for the usual epoch (`taskgraph.protocol.fast_member`).
 """
 
@@ -70,8 +73,8 @@ class CommitCallbacks:
     Attributes
     ----------
     lowest
-        ``committed`` has returned for all epochs below, on all tasks of this rank. Most messages ask for it, and there
-        may be many tasks.
+        ``committed`` has returned for all epochs below, on all tasks of this rank. It is cached, because most
+        messages need it and a rank may have thousands of tasks.
     """
 
     def __init__(self) -> None:
@@ -111,7 +114,10 @@ class CommitCallbacks:
         self.lowest = min(self._next.values(), default=UNBOUNDED)
 
     def exited(self, tasks: Iterable[TaskId], end: Epoch) -> None:
-        """Count ``exit`` as one more call after the last ``committed``."""
+        """Count ``exit`` as one more call after the last ``committed``.
+
+        The same watermark then tells the root when all tasks have exited (`CommitProgress.is_over`).
+        """
         for task in tasks:
             self._next[task] = end + 1
         self.lowest = min(self._next.values(), default=UNBOUNDED)
@@ -120,7 +126,8 @@ class CommitCallbacks:
 def resumes_at(recorded: Epoch, known_safe: Epoch) -> Epoch:
     """Return the first epoch for which ``committed`` is called after a restore.
 
-    The snapshot records which calls were made. The safe boundary does not show it.
+    The snapshot records which calls were made. Continuing from the safe boundary would skip calls: a boundary is safe
+    before ``committed`` is called for the epochs below it, and the rank may have died in between.
     """
     return recorded
 
@@ -209,8 +216,12 @@ class Member:
 
     @property
     def saved(self) -> Epoch:
-        """The newest boundary that this rank has saved if that was due, and the others too unless they lack a slot."""
-        return min(self._progress.committed, self.boundary - self._snapshots.are_pending)
+        """The newest committed boundary up to which this rank has taken all snapshots that were due.
+
+        The other ranks have taken theirs too, unless they are waiting for a free slot.
+        """
+        newest = self.boundary - 1 if self._snapshots.are_pending else self.boundary
+        return min(self._progress.committed, newest)
 
     # ---- from one generation to the next ----
 
@@ -234,20 +245,28 @@ class Member:
         history = {generation: at for generation, at in history.items() if generation <= decision.generation}
         self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
         self._tasks = self._snapshots.tasks
+
+        # If the previous generation ran past a `shutdown`, this one repeats the epochs up to it. The decision then
+        # fixes where the job ends and with which status.
         repeat = decision.repeat
         self._fixed_status = NO_END if repeat is None else repeat.status
         self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
         strides = Strides.of_generation(decision.lookahead, self._grid, decision.boundary, repeat, self._epochs)
         self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan, strides)
+
         self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
         self._callbacks = CommitCallbacks()
         self._asked = NO_END
-        self._contributed = True
+        self._contributed = True  # there is no finished epoch to report yet
         self._finishing = False
+
         restore = self._snapshots.restore
         if isinstance(restore, AwaitNewerDecision):
             return (restore,)
+
+        # A rank that was declared dead may be alive and cut off from etcd. Unless it is told over MPI, it waits forever
+        # for a decision. `Purge` frees the snapshots of abandoned histories, whose slots the new generation needs.
         fenced = replication.to_fence(decision) if self._tree.is_root else ()
         return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
 
@@ -265,6 +284,8 @@ class Member:
                 task, committed_called.get(task, self.decision.committed_called), self._progress.safe
             )
         actions = self._replicate(self._snapshots.restored())
+
+        # A task that was rebuilt has no snapshot of this boundary yet. In that case `snapshot_taken` sends the report.
         if not self._snapshots.are_pending:
             self._send_watermarks(actions)
         return self._advance(actions)
@@ -291,19 +312,22 @@ class Member:
         idle, balance, vote, needs_lockstep
             See `Contribution`.
         """
-        if self._progress.end_boundary >= 0:  # the stride before was the last: this one was empty, or had no tasks
+        # This rank ran ahead, and the previous stride has turned out to be the last. The current one ran no task, so
+        # there is nothing to report.
+        if self._progress.end_boundary >= 0:
             return self._advance([]) if self.phase is RankPhase.RUNNING else NOTHING
+
         start = self.boundary
         self.boundary = self.strides.after(start) if reached is None else reached
         if self._fixed_status != NO_END:
             asked = self._fixed_status if self.boundary == self._epochs else NO_END
         self._asked, self._contributed = asked, False
         self._report = Contribution(
-            start,
-            idle,
-            asked != NO_END,
-            max(asked, 0),
-            balance,
+            epoch=start,
+            idle=idle,
+            last=asked != NO_END,
+            status=max(asked, 0),
+            balance=balance,
             vote=vote,
             length=self.boundary - start,
             needs_lockstep=needs_lockstep,
@@ -314,6 +338,9 @@ class Member:
     def snapshot_taken(self) -> RankActions:
         """Continue after `TakeSnapshot`."""
         actions = self._replicate(self._snapshots.taken())
+
+        # Usually the contribution follows and carries the new watermarks. If it has already left, they need a message
+        # of their own.
         if self._contributed:
             self._send_watermarks(actions)
         return self._advance(actions)
@@ -321,17 +348,24 @@ class Member:
     def _advance(self, actions: list[RankAction]) -> RankActions:
         """Add the next actions between two epochs, as far as they are possible now."""
         snapshots, progress = self._snapshots, self._progress
+
+        # A snapshot that is due comes before the contribution, so that the commit of this epoch can already make it
+        # safe. But a rank without a free slot contributes first: it may take that very commit to free one.
         can_save = snapshots.can_begin
         if not can_save and not self._contributed:
             self._contribute(actions)
             can_save = snapshots.can_begin  # at the root, the contribution may commit the epoch and free a slot
-        if 0 <= progress.end_boundary < self.boundary:  # a rank without tasks does not stop within a stride
+
+        # A rank without tasks does not stop within a stride, so it may have counted past the end of the job.
+        if progress.end_boundary >= 0 and self.boundary > progress.end_boundary:
             self.boundary = progress.end_boundary
+
         runs_ahead = self._asked == NO_END and progress.strides.runs_ahead(self.boundary)
+        awaits_commit = progress.committed < self.boundary and not runs_ahead
         if can_save:
             actions.append(self._take_snapshot())
             self.phase = RankPhase.SAVING
-        elif (progress.committed < self.boundary and not runs_ahead) or snapshots.are_pending:
+        elif awaits_commit or snapshots.are_pending:
             self.phase = RankPhase.WAITING
             actions += self._callbacks.due(progress.final)
         elif self.boundary == progress.end_boundary:
@@ -345,12 +379,16 @@ class Member:
 
     def _take_snapshot(self) -> TakeSnapshot:
         progress = self._progress
+
+        # The snapshot records a request to end the job. The task will not repeat that request after a restore from this
+        # boundary, and the job would run on.
         exit_status = progress.exit_status if self.boundary == progress.end_boundary else self._asked
         snapshots = self._snapshots.begin(self.generation, exit_status)
         committed_called = tuple(self._callbacks.next_of(snapshot.task) for snapshot in snapshots)
         return TakeSnapshot(self.boundary, snapshots, committed_called)
 
     def _watermarks(self) -> Watermarks:
+        # The watermarks of the job are minima over all ranks, and a spare rank must not hold them back.
         if not self._tasks:
             return Watermarks(UNBOUNDED, UNBOUNDED)
         return Watermarks(self._snapshots.safe, self._callbacks.lowest)
@@ -364,11 +402,19 @@ class Member:
         self._progress.send_watermarks(self._watermarks, actions)
 
     # ---- the end ----
+    #
+    # The job ends in three passes through the tree. OVER goes down and is recorded on every host, OVER_ACK comes back
+    # up, and only then does the root conclude and send LEAVE. To the others, a rank that has left looks like a dead
+    # one. If it could leave earlier, they might start a recovery of a finished job. As it is, every host knows the
+    # status and answers a tombstone with it (`taskgraph.protocol.failover.answers_with_status`).
 
     def _end_epochs(self, actions: list[RankAction]) -> None:
         """Call ``committed`` and ``exit`` after the last epoch, once it is safe, and report it."""
         progress = self._progress
         actions += self._callbacks.due(progress.final)
+
+        # `exit` may write results, so it has to wait until no failure can undo the last epoch. A recovery can still
+        # come after it, which is why `_exited` lasts through all generations.
         if progress.final >= progress.end_boundary and not self._finishing:
             self._finishing = True
             tasks = tuple(task for task in self._tasks if task not in self._exited)
@@ -428,6 +474,8 @@ class Member:
         """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
         if self.phase is RankPhase.LEFT:
             return NOTHING
+
+        # The job has gone on without this rank. It must not tell its neighbors, since the job has not ended.
         if topic is Topic.FENCED:
             self.phase = RankPhase.LEFT
             return (Leave(Ending(status=1)),)
@@ -471,6 +519,7 @@ class Member:
         self._snapshots.acked(task, self.decision.host_of[backup], boundary)
 
     def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        # If the snapshot has been freed meanwhile, a later boundary is safe and the backup does not need this one.
         snapshot = self._snapshots.find(*Copy.decode(data))
         if snapshot is not None:
             actions.append(Replicate(source, snapshot, None, self._progress.commit_point))
@@ -506,13 +555,16 @@ class Member:
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
         actions: list[RankAction] = []
+
+        # The copy comes straight from the primary and may overtake the commit, which travels down the tree. Without
+        # that commit, this host might still hold the old snapshot whose slot the copy needs.
         if commit_point.safe > self._progress.safe or not self._progress.acted:
             self._progress.advance(commit_point.safe, commit_point.committed_called, actions)
         actions.append(arrived(source, snapshot, base, held))
         return self._continue(actions)
 
     def stored(self, source: Rank, snapshot: SnapshotId) -> RankActions:
-        """Continue after `Store`: acknowledge the copy."""
+        """Continue after `Store`: acknowledge the copy. Only now may it count toward a safe boundary."""
         return (Send(source, Topic.ACK, Copy(snapshot.task, snapshot.boundary).encode()),)
 
     def _replicate(self, sendings: Iterable[Sending]) -> list[RankAction]:

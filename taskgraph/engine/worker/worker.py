@@ -3,6 +3,9 @@
 While an epoch runs, control messages are handled at once, inside the wait for values. At any other time they are
 queued, so that nothing changes between two actions. Before each action the worker checks the floor of its host: if its
 generation is over, it drops the remaining actions and waits for the next decision.
+
+There is no receiving thread. The transport calls `Worker._on_control` and `Worker._on_copy` from inside its waits, so
+these methods can run in the middle of an action that sends or waits. That is what the queue is for.
 """
 
 from __future__ import annotations
@@ -207,7 +210,10 @@ class Worker:
             except EpochAborted:
                 pass
             except BaseException as error:
+                # This returns if the error does not count. A rank that was cut off may have computed with invalid
+                # memory, and a real error will occur again in the next generation.
                 self._fail(self._replicas.explained(error))
+
             self._member.interrupted()
             self._stop_epochs()
             self._queue.clear()
@@ -234,7 +240,9 @@ class Worker:
             self._take_results(self._results.known, is_main)
 
     def _fail(self, error: BaseException) -> None:
-        (task, epoch), early = self.where(), self._lookahead.error
+        """End the job because of an error, unless its epoch has run ahead or a failure came first."""
+        task, epoch = self.where()
+        early = self._lookahead.error
         if early is not None and early.error is error:
             task, epoch = early.task, early.epoch
         elif self._decision.lookahead and self._is_computing and self._lookahead.puts_off(error, task):
@@ -269,10 +277,11 @@ class Worker:
     def where(self) -> tuple[TaskId | None, Epoch | None]:
         """Return the task and the epoch whose user code is running or has just raised an error."""
         running, caller = self._runner.running, self._runner.caller
-        at = self._runner.entered
-        if running is not None and caller is not None:  # a loop program: people count its steps
+        entered = self._runner.entered
+        if running is not None and caller is not None:  # a loop program, whose users know steps and not epochs
             return caller, None
-        return running.task if running is not None else caller, at if at >= 0 else None
+        task = caller if running is None else running.task
+        return task, (entered if entered >= 0 else None)
 
     @property
     def generation(self) -> Generation:
@@ -305,18 +314,25 @@ class Worker:
         Parameters
         ----------
         was_held
-            Whether it has held the GIL until now. Compiled code gives that up to wait, and to copy much.
+            Whether the main thread held the GIL until now. Compiled code releases it to wait and for large copies.
         in_detail
-            Whether to find out for whom it waits. That takes long with many tasks.
+            Whether to find out which task it is waiting for. That is slow with many tasks.
         """
+        # The sampler thread works this out from the main thread's stack, so the hot path pays nothing for being
+        # watched.
         activity, code, fast_commit = marked_activity(frame), frame.f_code, self._fast_commit
         if code is Worker._compute.__code__ and self._runner.running is None:
             awaited = self._runner.awaited() if in_detail else []
-            sources = (one.source for one in awaited if isinstance(one, ChannelId))
+            sources = (channel.source for channel in awaited if isinstance(channel, ChannelId))
             source = next((task for task in sources if self._decision.layout.primary(task) != self._rank), None)
             return Doing("waiting", OTHERS if source is None else f"task {source}")
         if code is Worker._run_epochs.__code__ and self._is_committing and fast_commit is not None:
-            activity = "computing" if was_held else "waiting" if fast_commit.has_finished else "saving"
+            if was_held:
+                activity = "computing"
+            elif fast_commit.has_finished:
+                activity = "waiting"
+            else:
+                activity = "saving"
         elif code in (Worker._run_generation.__code__, Worker._wait_to_finish.__code__):
             activity = "waiting"
         runs_task = activity == "computing" and self.where()[0] is not None
@@ -330,6 +346,8 @@ class Worker:
         self._until_first_commit.close()
         if len(decision.layout.primaries_of(self._rank)) > _MANY_TASKS:
             self._until_first_commit.enter_context(without_full_collections())
+
+        # Drop what belongs to the old generation, above all the routes of its channels: they may lead to dead ranks.
         self._queue.clear()
         self._lookahead.adopt(decision)
         self._has_children = bool(tree_place(decision.live, self._rank).children)
@@ -347,11 +365,17 @@ class Worker:
         self._results.adopt(decision)
         self._shared = SharedCopies(self._member, self._snapshots, self._transport)
         self._awaits_results = False
+
+        # Results of `exit` outlive a recovery, and the new neighbors in the tree may not have them.
         if self._results.known:
             self._queue.append((self._pass_results_on, ()))
+
+        # Faster ranks have already sent messages of this generation. They are delivered last, when all their recipients
+        # have adopted it, and those for the member wait in the queue until the restore is done.
         actions = self._member.adopt(decision, history, self._snapshots.held())
         if self._transport is not None:
             self._transport.deliver_early()
+
         while True:
             actions = self._execute(actions)
             while not actions:
@@ -373,6 +397,9 @@ class Worker:
         for action in actions:
             if not ends and not admits(generation):  # `protocol.messages.may_act`
                 raise EpochAborted
+
+            # Copies are bundled only while they follow each other. They leave before any other action, because that may
+            # run a whole epoch, during which the boundary could not become safe.
             if self._outbox and type(action) is not do.Replicate:
                 self._empty_outbox()
             answer = _EXECUTE[type(action)](self, action) or ()
@@ -397,7 +424,8 @@ class Worker:
     def _run_epochs(self, action: do.RunEpoch) -> RankActions:
         """Run an epoch or a stride, and further ones as long as compiled code commits them.
 
-        Returns the actions that the member returns for the last one.
+        Returns the actions that the member returns for the last one. Going through the member and `_execute` is
+        slow next to a short epoch, so this loop stays with the committer until something unusual happens.
         """
         member, replicas, pacer, vote = self._member, self._replicas, self._pacer, _NO_VOTE
         epoch, reached, needs_lockstep = action.epoch, None, False
@@ -408,6 +436,7 @@ class Worker:
         called = -1 if fast_commit is None else fast_commit.called
         has_backups = self._transport is not None and member.has_backups
         has_lookahead = self._decision.lookahead > 0
+
         while True:
             if has_lookahead:
                 idle, balance, boundary = self._run_stride(epoch)
@@ -421,16 +450,23 @@ class Worker:
             else:
                 if not self._control.begins(epoch, epoch):
                     self._wait_to_begin(epoch)
-                idle, balance, boundary, following = self._compute(epoch), self._balance, epoch + 1, epoch + 2
+                idle = self._compute(epoch)
+                balance = self._balance
+                boundary, following = epoch + 1, epoch + 2
+
             if has_backups and member.is_behind:
                 self._receive_acknowledgements()
             if pacer is not None:
                 vote = pacer.vote(following)
+
             if fast_commit is None or self._committer is None or replicas.asked != NO_END or needs_lockstep:
                 break
             if reached is not None or ((replicas.has_calls or replicas.has_delays) and fast_commit.saves_next):
-                self._committer.end()  # the snapshot has to contain the calls and the values: see `SlotWriter`
+                # The committer knows only full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack
+                # the pending calls of `on_commit` and the values with a delay, and a restore would lose them.
+                self._committer.end()
                 break
+
             self._is_committing = True
             done = self._committer.commit(idle, balance, vote)
             self._is_committing = False
@@ -438,10 +474,11 @@ class Worker:
                 break
             if done == LEFT:
                 return ()
+
             if (has_callbacks or replicas.has_calls) and (until := fast_commit.called) > called:
                 for task in replicas.awaiting_commit():
                     replicas.committed(task, called, until, self._snapshots)
-                    self._check_floor()
+                    self._check_floor()  # user code may take long, and the generation may have ended meanwhile
                 called = until
             epoch = boundary
         return member.finished(idle, replicas.asked, balance, vote, reached, needs_lockstep)
@@ -461,7 +498,7 @@ class Worker:
             if lookahead.needs_each_epoch and not lookahead.before_epoch(epoch):
                 break
             if self._compute(epoch):
-                idle |= 1 << epoch - start
+                idle |= 1 << (epoch - start)
             balance += self._balance
             lookahead.reached = epoch + 1
             if lookahead.needs_each_epoch or replicas.asked != NO_END:
@@ -473,7 +510,7 @@ class Worker:
         return idle, balance % 2**64, lookahead.reached
 
     def _wait_to_finish(self) -> None:
-        """Answer messages, as during an epoch, until the stride before is committed and an end is confirmed."""
+        """Answer messages, as during an epoch, until the previous stride is committed and any end is confirmed."""
         assert self._transport is not None
         self._is_computing = True
         self._handle_all()
@@ -534,8 +571,11 @@ class Worker:
         if trace.hook is not None:
             trace.hook("epoch", epoch)
         self._is_computing = True
+
+        # From here on messages are handled on arrival, so the queued ones go first or they would be overtaken.
         if self._queue or self._shared.waiting.copies:
             self._handle_all()
+
         replicas = self._replicas
         is_audited = epoch >= replicas.next_audit
         if is_audited:
@@ -545,12 +585,17 @@ class Worker:
         self._balance = self._runner.balance
         if replicas.has_delays and self._delays is not None:
             self._balance = (self._balance + self._delays.finish(epoch)) % 2**64
+
+        # After `self.x = self.x + 1`, the protected array is no longer the one that the task uses. This has to be
+        # caught before the snapshot, which would save the stale one.
         if first_changed(replicas.bindings) >= 0:
             replicas.check_changed_tasks()
         if is_audited:
             replicas.audit(epoch)
         if epoch >= self._balancing.due:
             self._balancing.after_epoch(epoch)
+
+        # MPI may still be reading arrays that were put with `copy=False`, and the next epoch may write to them.
         if self._transport is not None:
             if trace.hook is not None:
                 trace.hook("send.pending", None)
@@ -559,9 +604,10 @@ class Worker:
         return idle
 
     def _pass_commit_on(self) -> bool:
-        """Handle the messages that have arrived. Return True if the stride before the running one is not committed yet.
+        """Handle the messages that have arrived. Return True if the previous stride is not committed yet.
 
-        Other ranks may wait for a commit that passes through this rank, which may never have to wait for a value.
+        Messages are normally handled while a rank waits for values. A rank that never has to wait would hold up the
+        commit for its whole subtree until the end of its own stride.
         """
         assert self._transport is not None
         self._is_computing = True
@@ -604,8 +650,10 @@ class Worker:
         began = time.monotonic()
         self._snapshots.take(action, self._replicas)
         self._saving_s += time.monotonic() - began
-        # No thread may move copies beside the steps of `tg.run`, since its libraries may call MPI. So they travel now,
-        # while all ranks wait for the commit: then no value waits behind them, and the boundary shows their whole cost.
+
+        # With `tg.run`, the progress thread cannot move copies during the steps, because the program's libraries may
+        # call MPI at the same time. So they are sent now, while all ranks wait for the commit. No value then has to
+        # queue after them, and the pacing sees their whole cost.
         self._awaits_copies = self._messenger.is_connected and self._member.has_backups
         trace.reached("snapshot.complete")
         return self._member.snapshot_taken()
@@ -616,6 +664,8 @@ class Worker:
             trace.reached("recovery.adopted")
         began = time.monotonic()
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
+
+        # A snapshot contains the calls of `on_commit` that were pending when it was taken. Some have been made since.
         for task, calls_done in self._decision.calls_done:
             self._replicas.forget_calls(task, calls_done)
         if self._delays is not None:
@@ -673,7 +723,8 @@ class Worker:
         self._replicas.may_ask = False
         if trace.hook is not None:
             tasks = set(action.tasks) - self._results.known.keys()
-            trace.hook("exit", (self._member.generation, [one for one in self._replicas if one.id in tasks]))
+            exiting = [replica for replica in self._replicas if replica.id in tasks]
+            trace.hook("exit", (self._member.generation, exiting))
             trace.hook("commit.exiting", None)
         results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
         if self._take_results is None:
@@ -716,7 +767,7 @@ class Worker:
             return
         if kind is Topic.RESULTS:
             self._results.receive(data)
-            self._queue.append((self._on_results, ()))  # never at once: passing them on may wait
+            self._queue.append((self._on_results, ()))  # always queued: passing them on may wait, within this wait
             return
         if kind is Topic.WARNING:
             self._warnings.receive(data)
@@ -747,12 +798,17 @@ class Worker:
         if len(copies) > 1 and self._committer is not None:
             del copies[: self._committer.receive_copies(source, copies)]
         for copy in map(decode_copy, copies):
+            # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
+            # nothing in the member, so it can be stored during the wait.
             if self._is_committing and not self._queue and self._member.takes_at_once(copy.commit_point):
                 self._execute(self._copy(source, copy))
             else:
                 self._handle(self._copy, source, copy)
 
     def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        # A copy may be acknowledged only once this host has its shared pieces. While one is waiting, those without
+        # pieces pass through the same list, so that the copies of a task keep their order
+        # (`taskgraph.protocol.shared_pieces`).
         if not (copy.pieces or self._shared.waiting.copies):
             return self._accept_copy(source, copy)
         self._shared.waiting.add(source, copy.snapshot, copy.pieces, copy)
@@ -760,7 +816,7 @@ class Worker:
 
     def _send_pieces(self, backup: Rank, request: bytes) -> RankActions:
         assert self._transport is not None
-        if self._messenger.is_connected:  # as in `_empty_outbox`: a loop polls too rarely once its boundary is over
+        if self._messenger.is_connected:  # no stream: during its steps, a loop polls too rarely to move one
             self._transport.streams_copies = False
         self._shared.send(backup, request)
         return ()
@@ -819,6 +875,7 @@ class Worker:
         return event(*details)
 
     def _on_stray(self, source: Rank, generation: Generation) -> None:
+        """Tell a rank that still sends in an old generation that the job has gone on without it, if that is so."""
         listed = source in self._decision.host_of
         if fate(self._member.generation, generation, listed) is Fate.FENCE and self._transport is not None:
             self._transport.send_control(source, Topic.FENCED, 0, b"")
