@@ -8,6 +8,7 @@ such a variable is a typing mistake, and the job would silently run without the 
 from __future__ import annotations
 
 import difflib
+import json
 import operator
 import os
 import re
@@ -56,17 +57,20 @@ class CheckPlan(NamedTuple):
     run
         0: the run that writes the checkpoint. 1 and 2 resume from it. 3 is undisturbed, like the first.
     steps
-        The number of steps or epochs before the checkpoint, and after it.
+        The number of steps or epochs before the checkpoint, and after it. 0: end at the first step.
     job
         The number of the job in its program, from 1.
     directory
         Where the checkpoint and the records go.
+    own_options
+        The options by which the program's real runs find their checkpoints. `Config.from_env` fills them in.
     """
 
     run: int
     steps: int
     job: int
     directory: str
+    own_options: Mapping[str, str] = {}
 
     @property
     def writes(self) -> bool:
@@ -85,15 +89,16 @@ class CheckPlan(NamedTuple):
 
     def encode(self) -> str:
         """Return the value of the option ``check``."""
-        return ":".join(map(str, self))
+        return json.dumps(self)
 
     @classmethod
     def decode(cls, text: str) -> CheckPlan:
         """Read the value of the option. Raises UsageError if ``taskgraph check`` did not write it."""
-        found = re.fullmatch(r"(\d+):(\d+):(\d+):(/.*)", text)
-        if found is None:
-            raise UsageError(f"check={text!r} is not for you to set: run 'taskgraph check driver.py'")
-        return cls(int(found[1]), int(found[2]), int(found[3]), found[4])
+        with suppress(ValueError):
+            match json.loads(text):
+                case [int(run), int(steps), int(job), str(directory), dict(own_options)]:
+                    return cls(run, steps, job, directory, own_options)
+        raise UsageError(f"check={text!r} is not for you to set: run 'taskgraph check driver.py'")
 
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
@@ -401,11 +406,13 @@ class Config:
                 values[option] = _parse(option, text)
         if isinstance(values.get("checkpoint_every"), timedelta) and "checkpoint_every_s" not in values:
             values["checkpoint_every_s"] = _plain("checkpoint_every_s", values.pop("checkpoint_every"))
-        if "check" in values:
-            values |= CheckPlan.decode(str(values["check"])).options()
         task = "" if values.get("array") == "chain" else array_task(environ)
         if task and isinstance(values.get("name"), str):  # the tasks of an array run the same driver at the same time
             values["name"] = f"{values['name']}.{task}"
+        if "check" in values:
+            own = {option: str(values[option]) for option in ("checkpoint", "name", "resume") if values.get(option)}
+            plan = CheckPlan.decode(str(values["check"]))._replace(own_options=own)
+            values |= plan.options() | {"check": plan.encode()}
         if isinstance(values.get("etcd"), str):
             values["etcd"] = _endpoints(str(values["etcd"]))
         elif isinstance(values.get("etcd"), list):

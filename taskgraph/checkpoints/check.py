@@ -15,12 +15,18 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn, Protocol, runtime_checkable
 
-from taskgraph.config import CheckPlan
+from taskgraph.checkpoints.place import anchored
+from taskgraph.config import CheckPlan, from_environment
 from taskgraph.ids import TaskId
+from taskgraph.protocol.verdict import Facts
 from taskgraph.snapshots.samples import Sample
+from taskgraph.system.invocation import command_directory, inherited_environment
 
 _MOST_TIMES = 20
 """If a task has done so many times the steps that are recorded, nobody waits for the others."""
+
+PACE = "pace"
+"""The file to which the first run adds a byte at the start of each step, so that the check can fit its budget."""
 
 _jobs = itertools.count(1)
 
@@ -66,6 +72,11 @@ class CheckRecorder:
         self._records: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
         self._sizes: dict[TaskId, tuple[int, float]] = {}
         self._unit = "step"
+        self._pace = Path(plan.directory, PACE) if not (rank or plan.run) else None
+        self._own_options = dict(plan.own_options)
+        if (place := plan.own_options.get("checkpoint")) is not None:  # as in `with_place_of_command`
+            is_of_command = place == from_environment("checkpoint", inherited_environment())
+            self._own_options["checkpoint"] = anchored(place, command_directory() if is_of_command else os.getcwd())
 
     @classmethod
     def of_next_job(cls, plan: CheckPlan | None, tasks: int, rank: int = 0) -> CheckRecorder | None:
@@ -75,7 +86,7 @@ class CheckRecorder:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether the next boundary shall be written."""
-        return not self.is_recording and max(self._steps.values(), default=0) >= self._plan.steps
+        return not self.is_recording and max(self._steps.values(), default=0) >= self._plan.steps > 0
 
     def checkpoint_is_written(self) -> None:
         """Begin to record."""
@@ -92,7 +103,13 @@ class CheckRecorder:
     ) -> None:
         """Count a step or an epoch of a task, and record its state if the checkpoint exists."""
         self._unit = where.partition(" ")[0]
-        steps = self._steps[task] = self._steps.get(task, 0) + 1
+        if not self._plan.steps:
+            self.end()
+        steps = self._steps.get(task, 0) + 1
+        if self._pace is not None and steps > max(self._steps.values(), default=0):
+            with self._pace.open("ab") as file:
+                file.write(b".")
+        self._steps[task] = steps
         if not self.is_recording:
             return
         if steps <= self._plan.steps + 1:
@@ -104,8 +121,8 @@ class CheckRecorder:
         if done == self._tasks or steps > _MOST_TIMES * self._plan.steps:
             self.end()
 
-    def write(self, *, uses_steps: bool = False, gaps: Sequence[str] = ()) -> None:
-        """Write the record, with the reasons why the program is not protected."""
+    def write(self, *, uses_steps: bool = False, gaps: Sequence[str] = (), facts: Facts | None = None) -> None:
+        """Write the record, with the reasons why the program is not protected, and the facts of its verdict."""
         record = {
             "has_checkpoint": self.is_recording,
             "steps": max(self._steps.values(), default=0),
@@ -114,6 +131,9 @@ class CheckRecorder:
             "sizes": self._sizes,
             "uses_steps": uses_steps,
             "gaps": gaps,
+            "facts": facts or {},
+            "own_options": self._own_options,
+            "modules": [name for name in list(sys.modules) if "." not in name and name not in sys.stdlib_module_names],
         }
         self._file.write_text(json.dumps(record), encoding="utf-8")
 

@@ -7,6 +7,7 @@
     <url>/<job>/<boundary>.<run>.<generation>/digests-<id>  only while the files are written (`checkpoint_sharing`)
     <url>/<job>/<boundary>.<run>.<generation>/manifest      put in place last (`taskgraph.protocol.checkpoints`)
     <url>/<job>/finished.<run>                              the job that began with this run has finished
+    <url>/<job>/verdict.json                                the result of the last check (`taskgraph.protocol.verdict`)
     <url>/<job>/live.<run>                                  renewed while the run lives
     (`taskgraph.protocol.single_run`)
 
@@ -54,6 +55,7 @@ T = TypeVar("T")
 
 MANIFEST = "manifest"
 _FINISHED = "finished."
+_VERDICT = "verdict.json"
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _MOST_MANIFEST = 256 << 20
 _LIVE = re.compile(r"live\.([0-9a-f]{16})")
@@ -303,6 +305,12 @@ class CheckpointStore:
             return self._read(f"{self.path}/{_FINISHED}{origin}", _MOST_MANIFEST).partition(b"\n")[2]
         return b""
 
+    def check_result(self) -> str:
+        """Return the text that `put_check_result` was given last; empty if there is none."""
+        with self._converted_errors("read the result of the last check"), contextlib.suppress(FileNotFoundError):
+            return self._read(f"{self.path}/{_VERDICT}", _MOST_MANIFEST, checks_owner=True).decode(errors="replace")
+        return ""
+
     def other_jobs(self) -> list[str]:
         """Return the names beside that of this job at its place. They need not have checkpoints."""
         with self._converted_errors("list"):
@@ -422,6 +430,12 @@ class CheckpointStore:
         with self._converted_errors("mark the job as finished"):
             self._make(self.path)
             self._put_bytes(f"{self.path}/{_FINISHED}{origin}", b"finished\n" + note)
+
+    def put_check_result(self, text: str) -> None:
+        """Store the result of a check of the job's program, in place of any earlier one."""
+        with self._converted_errors("store the result of the check"):
+            self._make(self.path)
+            self._put_bytes(f"{self.path}/{_VERDICT}", text.encode())
 
     def forget(self, origin: str) -> None:
         """Remove the mark that `finish` has made."""

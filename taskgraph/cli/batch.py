@@ -14,7 +14,7 @@ import click
 
 from taskgraph.cli.batch_script import BatchRequest, pbs_script, slurm_script
 from taskgraph.cli.driver import DriverCommand
-from taskgraph.cli.run import LAUNCHER, TORCH
+from taskgraph.cli.run import CHECK, CHECK_BUDGET, CHECK_IGNORE, LAUNCHER, TORCH, default_budget
 from taskgraph.cli.times import Seconds, read_time_limit
 from taskgraph.notices import say
 
@@ -94,6 +94,9 @@ _OPTIONS = [
     click.option(
         "--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch the job if no step ends within this time."
     ),
+    CHECK,
+    CHECK_BUDGET,
+    CHECK_IGNORE,
     TORCH,
     LAUNCHER,
 ]
@@ -101,14 +104,21 @@ _OPTIONS = [
 
 def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.Command:
     @click.pass_context
-    def script(ctx: click.Context, /, name: str | None, **options: Any) -> None:
+    def script(ctx: click.Context, /, name: str | None, check: bool, **options: Any) -> None:
         """Print a batch script for a driver."""
         words: Sequence[str] = ctx.obj
         if not words:
             raise click.UsageError("no driver: name a Python file")
+        if (check or options["check_ignore"]) and options["check_budget"] is None:
+            options["check_budget"] = default_budget(options["time_s"])
         request = BatchRequest(python=sys.executable, driver=words, name=name or job_name(words), **options)
         if system == "pbs" and 0 < request.time_s <= request.warn_s:
             raise click.UsageError(f"--warn {request.warn_s} leaves nothing of --time, {request.time_s} s: shorten it")
+        if request.check_budget and 0 < request.time_s <= request.check_budget + request.warn_s:
+            raise click.UsageError(
+                f"a check of {request.check_budget:g} s and --warn {request.warn_s} leave nothing of --time, "
+                f"{request.time_s} s: shorten --check-budget or --warn"
+            )
         if system == "pbs":
             _refuse_what_is_slurms(request)
         ours = {option for parameter in ctx.command.params for option in parameter.opts}

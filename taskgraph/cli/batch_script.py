@@ -32,6 +32,8 @@ class BatchRequest:
     checkpoint: str | None
     backups: int | None
     hang_timeout: float | None
+    check_budget: float | None
+    check_ignore: Sequence[str]
     torch: bool
     launcher: str
 
@@ -46,7 +48,10 @@ class BatchRequest:
         spares = ["--spare-hosts", str(self.spare_hosts)] if self.spare_hosts else []
         hang = ["--hang-timeout", f"{self.hang_timeout:g}"] if self.hang_timeout else []
         how = ["--torch"] * self.torch + ["--launcher", self.launcher] * (self.launcher != "mpirun")
-        return shlex.join([self.python, "-m", "taskgraph", "run", *options, *how, *spares, *hang, *self.driver])
+        check = ["--check", "--check-budget", f"{self.check_budget:g}"] if self.check_budget else []
+        check += [f"--check-ignore={path}" for path in self.check_ignore]
+        words = [*options, *how, *spares, *hang, *check, *self.driver]
+        return shlex.join([self.python, "-m", "taskgraph", "run", *words])
 
 
 def slurm_script(request: BatchRequest) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,6 +22,7 @@ from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import Config, refuse_unknown
 from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
+from taskgraph.launch.hosts import is_this_machine
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
 from taskgraph.launch.supervisor.supervisor import Supervisor
@@ -65,6 +68,26 @@ LAUNCHER = click.option(
     show_default=True,
     help="What starts the ranks. With srun, the job is relaunched whenever a rank dies.",
 )
+CHECK = click.option(
+    "--check", is_flag=True, help="Verify before the start that the job can be resumed, and remember the verdict."
+)
+CHECK_BUDGET = click.option(
+    "--check-budget",
+    metavar="TIME",
+    type=Seconds(),
+    help="The time that --check may take. Default: 10m, or a quarter of a shorter time limit. Implies --check.",
+)
+CHECK_IGNORE = click.option(
+    "--check-ignore",
+    multiple=True,
+    metavar="PATH",
+    help="A value or file that may differ in the check, such as a measured time. Implies --check.",
+)
+
+
+def default_budget(limit_s: float | None) -> float:
+    """Return the seconds for ``--check``, given the time limit of the job. Most of that is left for its steps."""
+    return min(600.0, max(limit_s / 4, 1.0)) if limit_s else 600.0
 
 
 @click.command(
@@ -112,6 +135,9 @@ LAUNCHER = click.option(
     type=Seconds(),
     help="Write a checkpoint and stop after this time, such as 90s or 2h.",
 )
+@CHECK
+@CHECK_BUDGET
+@CHECK_IGNORE
 @ULFM
 @LAUNCHER
 @click.option("--dry-run", is_flag=True, help="Print the hosts and the launch line, and do nothing.")
@@ -130,6 +156,9 @@ def run(
     requeue: bool,
     torch: bool,
     stop_after: float | None,
+    check: bool,
+    check_budget: float | None,
+    check_ignore: Sequence[str],
     ulfm: bool | None,
     launcher: str,
     dry_run: bool,
@@ -144,8 +173,11 @@ def run(
 
     SIGUSR1 makes the job write a checkpoint and exit with status 75. Another run can resume from there. SIGTERM and
     Ctrl-C do the same; a job without checkpoints simply ends.
+
+    With --check, the job does not start if a resume would lose state. The check is made once for each version of the
+    program and its inputs, and never over the files of an unfinished run.
     """
-    words = program(ctx.obj)
+    words, began = program(ctx.obj), time.monotonic()
     os.environ.setdefault("PYTHONHASHSEED", "0")  # else text has another hash, and a set another order, in each process
     os.environ.setdefault("HOME", os.path.expanduser("~"))  # Open MPI needs it, and cron or systemd may not set it
     os.environ["TASKGRAPH_COMMAND_DIRECTORY"] = os.getcwd()
@@ -190,13 +222,17 @@ def run(
             return
         if config is not None:
             _refuse_other_ranks(words, replace(config, num_tasks=launch.first.ranks))
+        verdict = ""
+        if check or check_budget or check_ignore:
+            budget_s = min(check_budget or default_budget(stop_after), stop_after or math.inf)
+            verdict = _check_first(launch, config, budget_s, check_ignore, requeue=requeue)
         supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
         if stop_after is not None:
-            timer = threading.Timer(stop_after, supervisor.receive, [signal.SIGUSR1])
+            timer = threading.Timer(began + stop_after - time.monotonic(), supervisor.receive, [signal.SIGUSR1])
             timer.daemon = True
             timer.start()
         with relayed_output():
-            status = supervisor.run()
+            status = supervisor.run(check_result=verdict)
         if status and supervisor.running is not None and supervisor.running.attempt.number:
             from taskgraph.outputs.given_up import leave_as_found  # few supervisors need these modules
 
@@ -209,6 +245,37 @@ def run(
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error
     sys.exit(status)
+
+
+def _check_first(
+    launch: Launch, config: Config | None, budget_s: float, ignore: Sequence[str], *, requeue: bool
+) -> str:
+    """Check the program of a launch, and return the encoded result for its ranks. Exit if a signal interrupts this."""
+    from taskgraph.cli.precheck import (  # these import NumPy, which other supervisors do without
+        CheckInterrupted,
+        precheck,
+    )
+    from taskgraph.testing.check_command import CommandCheck
+
+    options = ["--launcher", "srun" if launch.uses_srun else "mpirun", *launch.options]
+    options += ["--torch"] if launch.torch else []
+    options += ["--spare-hosts", ",".join(launch.spare_hosts)] if launch.spare_hosts else []
+    request = CommandCheck(
+        program=launch.program,
+        ranks=launch.first.ranks,
+        options=options,
+        has_hosts=not launch.is_on_this_machine and not all(map(is_this_machine, launch.first.ranks_of)),
+        ignore=ignore,
+        budget_s=budget_s,
+    )
+    try:
+        result = precheck(request, config)
+    except CheckInterrupted as interrupted:
+        say("the check was interrupted, and the job has not started")
+        if requeue and interrupted.status == STOPPED_EARLY and launch.allocation is not None:
+            _requeue(launch.allocation.job, ())
+        sys.exit(interrupted.status)
+    return "" if result is None else result.encode()
 
 
 def _has_heartbeat(config: Config) -> bool:

@@ -1,10 +1,13 @@
-"""Judge whether a step that has run again after a failure has given the same values as the first time.
+"""Judge whether a repeated step has given the same values as its first run. No I/O.
 
-Lost state changes what a step does by a large part: without its momentum an optimizer makes a tenth of its step. Sums
-in another order change it by a tiny part. So a difference is measured against what the step itself has changed.
+Each value that differs is put into one of three classes, and the worst class decides.
 
-Rule 1: what may be a measured time or unused memory proves nothing. It is named, unless it is a library's timer.
-Rule 2: where some arrays differ by rounding, so may counts, and values that consist of rounding errors.
+Rule 1: a difference is rounding only if something in the process can reorder a sum, and only if it is within the
+    precision of its type and small beside what the step has changed.
+Rule 2: a difference is doubtful if it has a possible cause other than lost state: a clock, unwritten memory, or
+    rounding errors that the step has amplified. It is listed, and neither raises an alarm nor verifies the job.
+Rule 3: any other difference is lost state.
+Rule 4: equal values are evidence only if the step has computed some of them. A step counter proves nothing.
 """
 
 from __future__ import annotations
@@ -17,128 +20,218 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.resume.clocks import is_name_of_time
-from taskgraph.state.excerpts import Excerpt, Excerpts, changed
+from taskgraph.protocol.paths import matches
+from taskgraph.resume.clocks import is_name_of_time, times_among
+from taskgraph.state.excerpts import UNREAD, Excerpt, Excerpts, changed
 
-ROUNDING, COARSE_ROUNDING = 0.01, 0.05
-"""Rounding explains this part of the change: in double precision, and in less, where steps may use 16 bits."""
-_ROUNDING_OF_NUMBER = 1e-4
-"""Two measured times may be nearly the same too."""
+_ROUNDING_ULPS = 256
+"""Reordering a sum of n terms changes it by about sqrt(n) units in the last place."""
 _LAST_PLACES = 8
-_NOISE = 1000
-"""A value that is so many times the precision of the largest one, or less, may consist of rounding errors."""
-_FEW = 8
-"""An array in which at most so many positive numbers differ may be a table of times."""
+"""A difference of this many units in the last place may be rounding, however little the step has changed."""
+_PART_OF_CHANGE = 0.05
+"""Lost state alters a large part of what a step does: without its momentum an optimizer makes a tenth of its step."""
+_AMPLIFIED = 1e-3
+"""An iterative solver can amplify rounding errors up to its tolerance, which is below this part of the change."""
+_NOISE_ULPS = 1000
+"""A value that is this close to zero, in units in the last place of the largest array, may consist of errors."""
+_MOST_TIMES = 8
+"""The number of entries that one step may add to an array of measured times."""
 _MAJORITY = 4
+_NAMES_OF_THREADS = ("Thread", "ThreadPool", "ThreadPoolExecutor", "as_completed", "imap_unordered", "prange")
+_SINGLE = float(np.finfo(np.float32).eps)
+
+DEVICE, THREADS, REDUCTION = "a device", "threads", "a reduction over the ranks"
+"""The causes of rounding, as messages name them."""
 
 
 class Agreement(IntEnum):
-    """How two runs of a step compare. Of several ranks the highest counts."""
+    """How two runs of a step compare. The highest value among the ranks is that of the job."""
 
     UNKNOWN = 0
     SAME = 1
     ROUNDED = 2
-    UNSURE = 3
+    DOUBTFUL = 3
     DIFFERENT = 4
 
 
 class StepComparison(NamedTuple):
-    """The outcome for one rank.
-
-    Attributes
-    ----------
-    paths
-        The values that differ, or that prove nothing.
-    rounding
-        The largest difference that counts as rounding, as a part of what the step has changed.
-    """
+    """The outcome for one rank, and the paths of the values that have caused it."""
 
     agreement: Agreement
     paths: tuple[str, ...] = ()
-    rounding: float = 0.0
 
 
-class Habits(NamedTuple):
-    """What the code of a program may do that gives other values in each run, and does no harm."""
+class Circumstances(NamedTuple):
+    """What can make two runs of a step differ although no state is lost, or agree although some is.
 
-    reads_clocks: bool
-    makes_empty_arrays: bool
+    Attributes
+    ----------
+    rounding_cause
+        What can reorder a sum in this process, such as `THREADS`. Empty if nothing can.
+    longest_s
+        An upper bound on the duration of either run of the step.
+    excused
+        The paths and patterns that a passed check has allowed to differ.
+    temporaries
+        The variables that each step assigns before it reads them, such as that of the loop.
+    has_scratch
+        Whether the program has excluded variables from the state.
+    """
+
+    reads_clocks: bool = False
+    makes_empty_arrays: bool = False
+    rounding_cause: str = ""
+    longest_s: float = 0.0
+    excused: Collection[str] = ()
+    temporaries: Collection[str] = ()
+    has_scratch: bool = False
 
     @classmethod
-    def of(cls, names: Collection[str]) -> Habits:
-        """Tell them from the names of the attributes and functions that the code uses."""
-        return cls(any(map(is_name_of_time, names)), any(one in names for one in ("empty", "empty_like", "new_empty")))
+    def of_code(cls, names: Collection[str], temporaries: Collection[str], *, has_scratch: bool) -> Circumstances:
+        """Infer them from the names of the attributes and functions that the program uses."""
+        return cls(
+            reads_clocks=any(map(is_name_of_time, names)),
+            makes_empty_arrays=any(name in names for name in ("empty", "empty_like", "new_empty")),
+            rounding_cause=THREADS if any(name in names for name in _NAMES_OF_THREADS) else "",
+            temporaries=temporaries,
+            has_scratch=has_scratch,
+        )
 
 
-def compare(before: Excerpts, first: Excerpts, second: Excerpts, habits: Habits) -> StepComparison:
-    """Compare two runs of a step, given the state before it, and after each of them."""
-    if not first.keys() & second.keys():
+def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumstances) -> StepComparison:
+    """Compare two runs of a step, given the state before it and the state after each run."""
+    found = {
+        path: _classify(path, before.get(path), first[path], second[path], given) for path in changed(first, second)
+    }
+    found |= dict.fromkeys(_following_from_rounding(found, first, second), Agreement.DOUBTFUL)
+    worst = max(found.values(), default=Agreement.SAME)
+    if worst is Agreement.SAME and not _has_computed(before, first, second, given):
         return StepComparison(Agreement.UNKNOWN)
-    rounded: dict[str, float] = {}
-    unsure, different = [], []
-    for path in changed(first, second):
-        one, other = first[path], second[path]
-        is_named = is_name_of_time(path.rpartition(".")[2] if one.is_array else path)
-        if is_named and one.is_of_library:
+    return StepComparison(worst, tuple(path for path in found if found[path] is worst))
+
+
+def rounding_error(first: Excerpt, second: Excerpt) -> float | None:
+    """Return the relative difference of two values if it is within the precision of their type, or else None."""
+    if not _are_comparable_floats(first, second):
+        return None
+    difference, size = _distance(first, second), _size(first.values)
+    if difference > _ROUNDING_ULPS * _precision(first, second) * size:
+        return None
+    return difference / size if size else 0.0
+
+
+def _classify(path: str, before: Excerpt | None, first: Excerpt, second: Excerpt, given: Circumstances) -> Agreement:
+    is_named_time = is_name_of_time(path.rpartition(".")[2] if first.is_array else path)
+    if matches(path, given.excused) or (is_named_time and not first.is_array):
+        return Agreement.DOUBTFUL
+    if given.rounding_cause and _are_comparable_floats(first, second):
+        difference, size = _distance(first, second), _size(first.values)
+        change = _distance(before, first) if before is not None and _fit(before, first) else 0.0
+        change = change or size
+        if rounding_error(first, second) is not None and difference <= _PART_OF_CHANGE * change:
+            return Agreement.ROUNDED
+        # A device may compute in 16 bits whatever the type of the result is. A single number, such as a loss, hardly
+        # changes in a step, so its size is the measure.
+        part = _PART_OF_CHANGE if given.rounding_cause == DEVICE else _AMPLIFIED
+        amplified = part * (change if first.is_array else max(change, size))
+        if difference <= max(amplified, _LAST_PLACES * _precision(first, second) * size):
+            return Agreement.DOUBTFUL
+    if first.is_array:
+        is_unwritten = given.makes_empty_arrays and before is None
+        is_doubtful = is_unwritten or _may_be_table_of_times(before, first, second, given, is_named=is_named_time)
+    else:
+        is_doubtful = _may_be_measured(first, second, given)
+    return Agreement.DOUBTFUL if is_doubtful else Agreement.DIFFERENT
+
+
+def _may_be_measured(first: Excerpt, second: Excerpt, given: Circumstances) -> bool:
+    """Return whether a value that is no array may come from a clock, or from something else outside the state."""
+    if not (first.numbers or second.numbers) or first.is_of_library:  # a string, or a library's own bookkeeping
+        return True
+    if not given.reads_clocks:
+        return False
+    if first.precision or second.precision:
+        return True
+    # Integers are lost state, except for the readings of `time.time_ns` and flags such as ``is_time_to_log``.
+    last = {str(run): int(excerpt.values[-1]) for run, excerpt in enumerate((first, second)) if excerpt.numbers}
+    return len(times_among(last)) == len(last) or (first.form == () and set(last.values()) == {0, 1})
+
+
+def _may_be_table_of_times(
+    before: Excerpt | None, first: Excerpt, second: Excerpt, given: Circumstances, *, is_named: bool
+) -> bool:
+    """Return whether two arrays differ as they would after ``took[step] = time.time() - began``."""
+    if not _fit(first, second):
+        return is_named and first.is_of_library
+    apart = first.values != second.values
+    entries = np.concatenate([first.values[apart], second.values[apart]])
+    if is_named:
+        return first.is_of_library or bool((entries >= 0).all())
+    if not (given.reads_clocks and first.precision) or before is None or not _fit(before, first):
+        return False
+    were_unset = not np.nan_to_num(before.values[apart]).any()
+    return bool(were_unset and apart.sum() <= _MOST_TIMES and ((entries > 0) & (entries <= given.longest_s)).all())
+
+
+def _following_from_rounding(found: dict[str, Agreement], first: Excerpts, second: Excerpts) -> list[str]:
+    """Return the floats that differ by much, but may follow from the rounding of other arrays.
+
+    Examples are a residual, and the update by Adam of a bias whose true gradient is zero.
+    """
+    rounded = [first[path] for path in found if found[path] is Agreement.ROUNDED and first[path].is_array]
+    if not rounded:
+        return []
+    different = [path for path in found if found[path] is Agreement.DIFFERENT]
+    is_outvoted = len(rounded) > _MAJORITY * len(different)
+    scale = max(_size(array.values) for array in rounded)
+
+    def may_follow(one: Excerpt) -> bool:
+        return is_outvoted or not one.is_array or _size(one.values) <= _NOISE_ULPS * one.precision * scale
+
+    return [path for path in different if _are_comparable_floats(first[path], second[path]) and may_follow(first[path])]
+
+
+def _has_computed(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumstances) -> bool:
+    """Return whether the step has changed a value that both runs have, and that lost state could have altered."""
+    # Beside a simulator that cannot be read, a single number is most likely the time: ``t += dt``.
+    needs_sequence = given.has_scratch or any(excerpt.form == UNREAD.form for excerpt in second.values())
+    for path in first.keys() & second.keys():
+        old, new = before.get(path), second[path]
+        if not new.numbers or (old is not None and old.numbers == new.numbers):
             continue
-        if not is_named and (part := _rounding(before.get(path), one, other)) is not None:
-            rounded[path] = part
-        elif is_named or _may_be_harmless(one, other, habits, is_new=path not in before):
-            unsure.append(path)
-        else:
-            different.append(path)
-    if arrays := [first[path] for path in rounded if first[path].is_array]:
-        is_outvoted = len(arrays) > _MAJORITY * len(different)
-        scale = max(_size(one.values) for one in arrays)
-        proofs = [path for path in different if not is_outvoted and not _may_follow_from_rounding(first[path], scale)]
-        return _outcome(proofs, unsure, max(rounded.values()))
-    return _outcome(different, unsure, max(rounded.values(), default=None))
-
-
-def _outcome(different: list[str], unsure: list[str], rounding: float | None) -> StepComparison:
-    if different:
-        return StepComparison(Agreement.DIFFERENT, tuple(different))
-    if unsure:
-        return StepComparison(Agreement.UNSURE, tuple(unsure), rounding or 0.0)
-    return StepComparison(Agreement.SAME) if rounding is None else StepComparison(Agreement.ROUNDED, (), rounding)
-
-
-def _size(values: NDArray[np.float64]) -> float:
-    """Return the root of the mean square of the finite ones of some numbers."""
-    return math.hypot(*values[np.isfinite(values)]) / math.sqrt(max(values.size, 1))
+        if new.is_array or new.form != ():
+            return True
+        has_counted = old is not None and _fit(old, new) and abs(new.values[0] - old.values[0]) == 1
+        is_counter = not new.precision and (has_counted or path in given.temporaries)
+        if not (is_counter or needs_sequence):
+            return True
+    return False
 
 
 def _fit(one: Excerpt, other: Excerpt) -> bool:
     return one.form == other.form and len(one.numbers) == len(other.numbers) > 0
 
 
-def _rounding(before: Excerpt | None, one: Excerpt, other: Excerpt) -> float | None:
-    """Return the difference of two values as a part of the change. None: rounding does not explain it."""
-    if not (_fit(one, other) and one.precision) or (np.isfinite(one.values) != np.isfinite(other.values)).any():
-        return None
-    with np.errstate(all="ignore"):
-        difference, size = _size(other.values - one.values), _size(one.values)
-        change = _size(one.values - before.values) if before is not None and _fit(before, one) else size
-    limit = ROUNDING if one.precision <= np.finfo(float).eps else COARSE_ROUNDING
-    if difference <= (limit if one.is_array else _ROUNDING_OF_NUMBER) * change:
-        return difference / change if change else 0.0
-    return difference / size if difference <= _LAST_PLACES * one.precision * size else None
-
-
-def _may_be_harmless(one: Excerpt, other: Excerpt, habits: Habits, *, is_new: bool) -> bool:
-    is_text = not (one.is_array or one.numbers or other.numbers)
-    may_be_unused = one.is_array and is_new and habits.makes_empty_arrays
-    return is_text or may_be_unused or ((habits.reads_clocks or one.is_of_library) and _may_be_times(one, other))
-
-
-def _may_be_times(one: Excerpt, other: Excerpt) -> bool:
-    if not one.is_array:
-        return True
-    if not _fit(one, other):
+def _are_comparable_floats(one: Excerpt, other: Excerpt) -> bool:
+    if not (_fit(one, other) and one.precision):
         return False
-    apart = one.values != other.values
-    return bool(apart.sum() <= _FEW and (one.values[apart] >= 0).all() and (other.values[apart] >= 0).all())
+    is_finite = np.isfinite(one.values) & np.isfinite(other.values)
+    return np.array_equal(one.values[~is_finite], other.values[~is_finite], equal_nan=True)
 
 
-def _may_follow_from_rounding(one: Excerpt, scale: float) -> bool:
-    return not (one.is_array and one.precision) or _size(one.values) <= _NOISE * one.precision * scale
+def _precision(one: Excerpt, other: Excerpt) -> float:
+    """Return the precision of two values. A float of Python may hold one of 32 bits, as from ``loss.item()``."""
+    values = np.concatenate([one.values, other.values])
+    with np.errstate(all="ignore"):
+        is_single = not one.is_array and (values.astype(np.float32) == values).all()
+    return max(one.precision, _SINGLE) if is_single else one.precision
+
+
+def _distance(one: Excerpt, other: Excerpt) -> float:
+    with np.errstate(all="ignore"):
+        return _size(other.values - one.values)
+
+
+def _size(values: NDArray[np.float64]) -> float:
+    """Return the root mean square of the finite values."""
+    return math.hypot(*values[np.isfinite(values)]) / math.sqrt(max(values.size, 1))

@@ -73,6 +73,8 @@ class TaskState(NamedTuple):
         Where its other files are (`taskgraph.outputs.files.OutputMark`).
     gaps, lost
         The subjects of what such a program does not save, and of what an earlier resume has gone without.
+    evidence
+        What earlier resumes of such a program have shown (`taskgraph.protocol.verdict.ResumeEvidence.encode`).
     """
 
     first_random: random_state.States
@@ -102,6 +104,7 @@ class TaskState(NamedTuple):
     outputs: Any = None
     gaps: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
+    evidence: str = ""
 
     @property
     def nbytes(self) -> int:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
+from taskgraph.protocol.paths import outermost
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import attributes_of
-from taskgraph.state.excerpts import Excerpts, changed, excerpts_of, outermost
+from taskgraph.state.excerpts import Excerpts, changed, excerpts_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.origin import is_of_program
 

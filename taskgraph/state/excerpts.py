@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import sys
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from itertools import compress, count, islice
 from math import gcd
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.protocol.paths import differing
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_without_caches, named
 from taskgraph.state.digest import checksum
@@ -44,6 +45,8 @@ class Excerpt(NamedTuple):
         The relative distance of two neighbors of their type. 0: they are integers.
     is_array, is_of_library
         Whether it is an array or a tensor, and whether the nearest object around it is one of a library.
+    is_on_device
+        Whether it lies in the memory of a device, such as a GPU.
     """
 
     form: object
@@ -51,6 +54,7 @@ class Excerpt(NamedTuple):
     precision: float = 0.0
     is_array: bool = False
     is_of_library: bool = False
+    is_on_device: bool = False
 
     @property
     def values(self) -> NDArray[np.float64]:
@@ -60,6 +64,9 @@ class Excerpt(NamedTuple):
 
 Excerpts = Mapping[str, Excerpt]
 """Excerpts by path."""
+
+UNREAD = Excerpt("unread")
+"""Stands for an object that may change in a step, but gives no numbers: it is scratch, or writes files of its own."""
 
 
 def some_of(array: NDArray[Any], most: int) -> Any:
@@ -114,11 +121,14 @@ def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Par
     if issubclass(cls, ATOMS):
         return _of_atom(value), ()
     kind, adapter = kind_of(value), adapter_of(cls)
-    if kind is SCRATCH or adapter.is_whole or is_of_library(value):
+    is_handle = kind is SCRATCH and adapter.is_given and adapter.reduce is None  # such as a communicator
+    if is_handle or is_of_library(value):
         return None, ()
+    if kind is SCRATCH or adapter.is_whole:
+        return UNREAD, ()
     if adapter.is_given:
         state = adapter.named_state(value) if adapter.named_state and enters_libraries else None
-        return None, named(state or {})
+        return None if state else UNREAD, named(state or {})
     if isinstance(value, np.ndarray):
         plain = np.asarray(value)
         fields = [(f"[{name!r}]", plain[name]) for name in plain.dtype.names or ()]
@@ -171,20 +181,12 @@ def _of_data(value: Any, kind: Kind) -> Excerpt | None:
         return _of_array(memory.array, memory.element)
     if kind.is_on_device(value):
         some = kind.some_elements(value, MOST_ELEMENTS)
-        return None if some is None else _of_array(some.array, some.element)
+        excerpt = None if some is None else _of_array(some.array, some.element)
+        return excerpt and excerpt._replace(is_on_device=True)
     size = size_of_data(value) if is_data(value) else value.nbytes
     return _of_array(np.asarray(value)) if 0 < size <= _MOST_COPIED else None
 
 
-def changed(before: Excerpts, after: Excerpts) -> Iterator[str]:
-    """Yield the paths of the values that differ. One that only one side has does not count."""
-    return (path for path, one in before.items() if path in after and one[:2] != after[path][:2])
-
-
-def outermost(paths: Iterable[str]) -> list[str]:
-    """Return some paths, without those that lie within an earlier one."""
-    found: list[str] = []
-    for path in paths:
-        if not any(path.startswith((f"{one}.", f"{one}[", f"{one} ")) for one in found[:100]):
-            found.append(path)
-    return found
+def changed(before: Excerpts, after: Excerpts) -> list[str]:
+    """Return the paths of the values that differ. A value that only one side has does not count."""
+    return differing(before, after, lambda old, new: old[:2] == new[:2], only_common=True)

@@ -17,6 +17,7 @@ from taskgraph.checkpoints.schedule import LIMIT_S
 from taskgraph.config import CheckPlan
 from taskgraph.errors import CheckpointError
 from taskgraph.ids import Epoch
+from taskgraph.protocol.verdict import Facts
 from taskgraph.rank.exit import flush_files
 from taskgraph.state.gaps import GAPS
 from taskgraph.state.origin import own_work
@@ -27,8 +28,8 @@ from taskgraph.steps_loop.meetings import Meetings
 class CheckedRank:
     """Records the steps after the checkpoint of a check, and then ends all ranks as a kill would."""
 
-    def __init__(self, plan: CheckPlan, engine: Engine, meetings: Meetings) -> None:
-        self._plan, self._engine, self._meetings = plan, engine, meetings
+    def __init__(self, plan: CheckPlan, engine: Engine, meetings: Meetings, facts: Callable[[], Facts]) -> None:
+        self._plan, self._engine, self._meetings, self._facts = plan, engine, meetings, facts
         self._recorder = trace.hook = CheckRecorder(plan, 1, meetings.rank)
         self._recorder.is_recording, self._recorder.end = False, self.end
 
@@ -65,7 +66,7 @@ class CheckedRank:
         _flush()
         flush_files()
         with own_work():
-            self._recorder.write(uses_steps=True, gaps=[str(one) for one in GAPS.values()])
+            self._recorder.write(uses_steps=True, gaps=[str(one) for one in GAPS.values()], facts=self._facts())
         with suppress(Exception):  # the first rank that leaves may end the job
             self._meetings.meet("at the end of the check")
         os._exit(0)

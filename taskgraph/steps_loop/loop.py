@@ -27,7 +27,7 @@ from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import NextStep
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.clocks import is_name_of_time, is_reading, times_among
-from taskgraph.resume.divergence import Habits
+from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.edits import Merge, Start, text_of
 from taskgraph.resume.marks import Mark
 from taskgraph.snapshots.samples import Sample
@@ -477,7 +477,8 @@ class Loop:
         if self._snapshot is not None:
             session.repeated.note(self._snapshot, state.excerpts)
         else:
-            session.compare_step(state.excerpts(), Habits.of(state.names_used()))
+            given = Circumstances.of_code(state.names_used(), state.set_by_next_step(), has_scratch=bool(self._scratch))
+            session.compare_step(state.excerpts(), given)
         self._snapshot = None
 
     # ---- for `taskgraph check` ----

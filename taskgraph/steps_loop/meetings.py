@@ -92,6 +92,12 @@ class Meetings:
         self._engine.call(lambda: self._wait(communicator.Ibcast(buffer, root), "at a broadcast"))
         return buffer.decode()
 
+    def highest(self, number: int, text: str) -> tuple[int, str]:
+        """Return the highest number of any rank, and the string of the first rank that has it. All ranks call this."""
+        (highest,) = self.meet("at a comparison", number)
+        (first,) = self.meet("at its outcome", -self.rank if number == highest else -np.inf)
+        return int(highest), self.broadcast(text, int(-first))
+
     def allgather(self, value: T) -> list[T]:
         """Return the object of each rank. All ranks call this, and the next two."""
         return self._exchange([value], lambda ranks: ranks.allgather(value))

@@ -1,4 +1,4 @@
-"""Use the first step that runs again after a failure as a test of the snapshot.
+"""Use the first step that is repeated after a failure as a test of the snapshot.
 
 One step after each boundary, each rank notes excerpts of its state beside the snapshots of its host. A relaunch that
 resumes from this boundary finds the note, and compares when it has made that step again.
@@ -6,9 +6,12 @@ resumes from this boundary finds the note, and compares when it has made that st
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import marshal
-import math
+import os
+import re
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,22 +19,25 @@ from dataclasses import replace
 from pathlib import Path
 
 from taskgraph.notices import say
-from taskgraph.resume.divergence import Agreement, Habits, StepComparison, compare
-from taskgraph.state.excerpts import Excerpt, Excerpts, outermost
+from taskgraph.protocol.paths import listed, outermost
+from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare
+from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.meetings import Meetings
+from taskgraph.steps_loop.verification import Verification
 from taskgraph.system.files import open_private
 from taskgraph.system.supervised import SupervisedAttempt
 
 NOTES = 4
 """A rank keeps so many. With backups, a job may resume from a boundary before the last one."""
-MOST_NAMES = 5
 
 _NOT_COMPARED = "the repeated steps could not be compared with their first run"
 _ADVICE = (
-    "They depend on state that is not saved, unless the step uses random numbers without a seed, or messages in a "
-    "varying order. 'taskgraph check' helps to find that state"
+    "They depend on state that is not saved, unless the step uses random numbers without a seed, or receives messages "
+    "in a varying order. 'taskgraph check' helps to find that state"
 )
+_OPENMP = re.compile(r"/\S*/lib[gi]?omp[-.\d]\S*$", re.MULTILINE)
+_THREAD_COUNTS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
 
 
 class StepNotes:
@@ -46,17 +52,17 @@ class StepNotes:
 
     def write(self, snapshot: int, excerpts: Excerpts) -> None:
         """Replace the oldest note. Without room there is none."""
-        data = marshal.dumps((snapshot, {path: tuple(one) for path, one in excerpts.items()}))
+        data = marshal.dumps((snapshot, time.time_ns(), {path: tuple(one) for path, one in excerpts.items()}))
         with own_work(), suppress(OSError), open(next(self._next), "wb", opener=open_private) as file:
             file.write(data)
 
-    def read(self, snapshot: int) -> Excerpts | None:
-        """Return the note for a snapshot, if there is one."""
+    def read(self, snapshot: int) -> tuple[Excerpts, float] | None:
+        """Return the note for a snapshot, if there is one, and how many seconds after the snapshot it was written."""
         for path in self._paths:
             with own_work(), suppress(OSError, EOFError, ValueError, TypeError):  # a kill may have cut it short
-                taken, excerpts = marshal.loads(path.read_bytes())
+                taken, written, excerpts = marshal.loads(path.read_bytes())
                 if taken == snapshot:
-                    return {path: Excerpt(*one) for path, one in excerpts.items()}
+                    return {path: Excerpt(*one) for path, one in excerpts.items()}, (written - taken) / 1e9
         return None
 
 
@@ -65,6 +71,8 @@ class RepeatedStep:
 
     Parameters
     ----------
+    verification
+        Gets the outcome of each comparison.
     attempt
         This launch. None: nobody would launch the job again.
 
@@ -74,13 +82,13 @@ class RepeatedStep:
         None: this job takes none.
     """
 
-    def __init__(self, meetings: Meetings, attempt: SupervisedAttempt | None) -> None:
-        self._meetings, self._attempt = meetings, attempt
+    def __init__(self, meetings: Meetings, verification: Verification, attempt: SupervisedAttempt | None) -> None:
+        self._meetings, self._verification, self._attempt = meetings, verification, attempt
         self.notes: StepNotes | None = None
         self._snapshot: int | None = None
         self._first: Excerpts = {}
         self._before: Excerpts = {}
-        self._spent_s = 0.0
+        self._spent_s = self._first_s = self._began = 0.0
 
     def keep_beside(self, snapshots: Path) -> None:
         """Take notes, given the directory of the snapshots."""
@@ -113,7 +121,7 @@ class RepeatedStep:
         if self.notes is None or self._attempt is None or not self._attempt.number:
             return False
         note = self.notes.read(snapshot)
-        self._first = note or {}
+        (self._first, self._first_s), self._began = note or ({}, 0.0), time.monotonic()
         is_paused = replace(self._attempt, number=self._attempt.number - 1).is_paused
         has_note, was_paused = self._meetings.meet("at the notes", note is not None, is_paused)
         if has_note:
@@ -122,36 +130,70 @@ class RepeatedStep:
             self._say(f"{_NOT_COMPARED}: no step after the snapshot had finished, or its values are lost")
         return bool(has_note)
 
-    def compare(self, step: str, excerpts: Excerpts, habits: Habits) -> str | None:
-        """Say how a step compares with its first run. Return the names of what differs on the worst rank, or None."""
-        own = compare(self._before, self._first, excerpts, habits)
+    def compare(self, step: str, excerpts: Excerpts, given: Circumstances) -> str | None:
+        """Compare a step with its first run, and report the outcome. Return the names of lost values, or None."""
+        meetings, verification = self._meetings, self._verification
+        cause = _rounding_cause(excerpts, verification.config.num_tasks) or given.rounding_cause
+        longest_s = max(self._first_s, time.monotonic() - self._began)
+        given = given._replace(rounding_cause=cause, longest_s=longest_s, excused=verification.excused)
+        own = compare(self._before, self._first, excerpts, given)
         self._before = self._first = {}
-        meetings = self._meetings
-        worst = Agreement(int(meetings.meet("behind the repeated step", own.agreement)[0]))
-        claim = -meetings.rank if own.agreement is worst else -math.inf
-        rank, rounding = meetings.meet("at its outcome", claim, own.rounding)
-        names = meetings.broadcast(_names(own, meetings.rank), int(-rank))
-        self._say(_outcome(step, worst, names, rounding))
-        return names if worst is Agreement.DIFFERENT else None
+        names = listed(outermost(own.paths)) + (f" on rank {meetings.rank}" if meetings.rank else "")
+        worst, names = meetings.highest(
+            own.agreement, f"{names}, which {cause} can cause" if own.agreement is Agreement.ROUNDED else names
+        )
+        match Agreement(worst):
+            case Agreement.UNKNOWN:
+                why = "the step has changed no numbers that taskgraph can read, apart from counters"
+                self._say(f"{_NOT_COMPARED}: {why}")
+                verification.lacks(f"{step} was repeated, but {why.removeprefix('the step ')}")
+            case Agreement.SAME | Agreement.ROUNDED:
+                how = "gave the same values" if worst == Agreement.SAME else f"differs only by rounding in {names}"
+                self._say(f"{step} was repeated and {how}")
+                verification.agreed(f"{step} was repeated and {how}")
+            case Agreement.DOUBTFUL:
+                self._say(
+                    f"{step} was repeated and gave other values to {names}. The cause may be a clock, unwritten memory "
+                    "or amplified rounding errors, but also lost state"
+                )
+                verification.doubted(own.paths if own.agreement is Agreement.DOUBTFUL else ())
+            case Agreement.DIFFERENT:
+                self._say(f"NOT PROTECTED: {step} was repeated and gave other values to {names}. {_ADVICE}")
+                return names
+        return None
 
     def _say(self, text: str) -> None:
         if self._meetings.rank == 0:
             say(text)
 
 
-def _names(comparison: StepComparison, rank: int) -> str:
-    paths = outermost(comparison.paths)
-    more = f" and {len(paths) - MOST_NAMES} more" * (len(paths) > MOST_NAMES)
-    return ", ".join(paths[:MOST_NAMES]) + more + f" on rank {rank}" * (rank > 0)
+def _rounding_cause(excerpts: Excerpts, ranks: int) -> str:
+    """Return what can reorder a sum in this process, or an empty string."""
+    if any(excerpt.is_on_device for excerpt in excerpts.values()):
+        return DEVICE
+    if _may_compute_in_threads():
+        return THREADS
+    return REDUCTION if ranks > 1 else ""
 
 
-def _outcome(step: str, agreement: Agreement, names: str, rounding: float) -> str:
-    if agreement is Agreement.UNKNOWN:
-        return f"{_NOT_COMPARED}: the state has no numbers that taskgraph can read"
-    if agreement is Agreement.DIFFERENT:
-        return f"NOT PROTECTED: {step} has run again, and has given other values to {names}. {_ADVICE}"
-    same = f"{step} has run again, and has given the same values"
-    if rounding or agreement is Agreement.ROUNDED:
-        same += f" up to rounding ({rounding:.0e} of what it changes)"
-    unsure = f", except for what may be measured times or unused memory: {names}"
-    return same + unsure * (agreement is Agreement.UNSURE)
+def _may_compute_in_threads() -> bool:
+    """Return whether the program or its libraries may use several threads.
+
+    BLAS and OpenMP start one thread for each CPU that the process may use, unless a variable says otherwise. Counting
+    the threads of the process would not do, because MPI and gRPC have some of their own.
+    """
+    counts = [os.environ[name].strip() for name in _THREAD_COUNTS if name in os.environ]
+    has_pool = any(count != "1" for count in counts) if counts else len(os.sched_getaffinity(0)) > 1
+    others = (thread for thread in threading.enumerate() if thread is not threading.current_thread())
+    has_workers = any(not thread.daemon and not thread.name.startswith("taskgraph") for thread in others)
+    return has_pool or has_workers or _openmp_threads() > 1
+
+
+def _openmp_threads() -> int:
+    """Return the size of the largest OpenMP pool in this process. A library may have set it, whatever the CPUs are."""
+    sizes = [1]
+    with own_work(), suppress(OSError):
+        for path in set(_OPENMP.findall(Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace"))):
+            with suppress(OSError, AttributeError):
+                sizes.append(ctypes.CDLL(path, os.RTLD_NOLOAD).omp_get_max_threads())
+    return max(sizes)

@@ -33,7 +33,7 @@ from taskgraph.protocol.steps_actions import LocalView, NextStep, StepsAction
 from taskgraph.protocol.steps_member import AT_THE_END, StepsMember, StepsOptions
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
-from taskgraph.resume.divergence import Habits
+from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.provenance import Provenance
 from taskgraph.resume.task_state import TaskState
@@ -51,6 +51,7 @@ from taskgraph.steps_loop.rank_state import RankState
 from taskgraph.steps_loop.repeated_step import RepeatedStep
 from taskgraph.steps_loop.signals import OwnHandlers
 from taskgraph.steps_loop.verdict import Protection
+from taskgraph.steps_loop.verification import Verification
 from taskgraph.steps_loop.watched import WatchedProgram
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
@@ -119,6 +120,8 @@ class Session:
         What the sampler knows of the program.
     verdict, handlers
         Whether the job is protected, and the program's own handlers of signals.
+    verification
+        The evidence that its resumes are right.
     repeated
         Compares the first step after a failure with its first run.
     """
@@ -141,7 +144,8 @@ class Session:
         self._attempt = SupervisedAttempt.of(config.supervised)
         self.meetings = Meetings(self._engine)
         self.verdict = Protection(self.meetings, is_strict=bool(config.strict))
-        self.repeated = RepeatedStep(self.meetings, self._attempt)
+        self.verification = Verification(self.meetings, function, files.written_by_steps)
+        self.repeated = RepeatedStep(self.meetings, self.verification, self._attempt)
         self.handlers = OwnHandlers(config.stop_timeout_s)
         self.watched = WatchedProgram()
         self.watched.gaps = self.verdict.brief
@@ -201,8 +205,9 @@ class Session:
             self.other_ranks = OtherRanks(with_absolute_place(config), edit, self.meetings, self.job.rules)
             with self.converting() as other_ranks:
                 other_ranks.refuse_other_case()
+        self.verification.start(with_absolute_place(config), self.state.origin_now())
         if config.check_plan is not None:
-            self._checked = CheckedRank(config.check_plan, self._engine, self.meetings)
+            self._checked = CheckedRank(config.check_plan, self._engine, self.meetings, self.verification.facts)
 
     def begin_loop(self, place: str, nbytes: int) -> int:
         """Wait for all ranks at the start of a loop. Return the size of the largest of their states."""
@@ -253,6 +258,7 @@ class Session:
         if self._checked is not None:
             self._checked.begin()
         with self._in_engine():
+            self.verification.resumed(saved.evidence, is_converted=self.other_ranks is not None)
             return has_worked and self.other_ranks is None and self.repeated.resumed(saved.time, excerpts)
 
     def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
@@ -276,8 +282,8 @@ class Session:
             )
             with suppress(JobOver, ProgramFailed, SystemExit):
                 self._execute(actions, _Boundary())
-        self.verdict.sum_up()
         self.files.report.sum_up()
+        self.verdict.sum_up(self.verification.last_line())
 
     def step(self, *, is_outermost: bool) -> NextStep:
         """Return the step that comes next, for an event of a loop."""
@@ -375,6 +381,7 @@ class Session:
             outputs=self.files.mark,
             gaps=self.verdict.lossy,
             lost=self.verdict.lost,
+            evidence=self.verification.encoded,
         )
 
     def _has_memory(self, state: TaskState) -> bool:
@@ -515,10 +522,10 @@ class Session:
         with self._in_engine():
             yield self.other_ranks
 
-    def compare_step(self, excerpts: Excerpts, habits: Habits) -> None:
+    def compare_step(self, excerpts: Excerpts, given: Circumstances) -> None:
         """Compare the step of the innermost loop that has just run again with its first run. All ranks call this."""
         with self._in_engine():
-            if names := self.repeated.compare(self.progress.last_step(), excerpts, habits):
+            if names := self.repeated.compare(self.progress.last_step(), excerpts, given):
                 self.verdict.differed(names)
 
     def warn_once(self, subject: str, text: str) -> None:

@@ -78,15 +78,16 @@ class Protection:
 
     def differed(self, names: str) -> None:
         """Note that a repeated step has given other values. It may have other causes, so a strict job goes on too."""
-        self.lost = (*self.lost, f"whatever has changed {names}")[:MOST]
+        self.lost = tuple(dict.fromkeys((*self.lost, f"whatever has changed {names}")))[:MOST]
 
     def brief(self) -> list[str]:
         """Return a line for each gap, without its remedy."""
         return [f"{one.subject} is {one.why}" for one in self.gaps.values()] + self._why_wrong()
 
-    def sum_up(self) -> None:
-        """Print the last lines of the job."""
-        self._say([f"NOT PROTECTED: {one.subject} is {one.why}" for one in self.gaps.values()] + self._of_result())
+    def sum_up(self, verification: str | None) -> None:
+        """Print the last lines of the job. The line on its verification counts only if nothing is known to be lost."""
+        lines = [f"NOT PROTECTED: {one.subject} is {one.why}" for one in self.gaps.values()] + self._of_result()
+        self._say(lines or filter(None, [verification]))
 
     def _why_wrong(self) -> list[str]:
         without = f"the job has resumed without the state of {', '.join(self.lost)}: the result may be wrong"

@@ -204,6 +204,11 @@ class SupervisedAttempt:
         """The failure that has ended the attempt before. Empty after a pause, and on other machines."""
         return read_note(self.directory / f"{self.number}.cause")
 
+    @property
+    def check_result(self) -> str:
+        """The result of the check before this run, if any. Only the machine of the supervisor knows it."""
+        return "" if self.supervisor() is None else read_note(self.directory / "verdict")
+
     def ledger_so_far(self) -> Ledger | None:
         """Return the ledger of the earlier attempts of this job, with the failures that ended them. None: it is new."""
         pulse = self.last_pulse()

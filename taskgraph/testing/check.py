@@ -2,25 +2,47 @@
 
 from __future__ import annotations
 
-import fnmatch
+import itertools
 import json
+import math
 import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from taskgraph.checkpoints.check import PACE
 from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
+from taskgraph.protocol.check_budget import fitting_steps
+from taskgraph.protocol.paths import differing, listed, matches
 from taskgraph.snapshots.samples import Sample
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
 _SHOWN_BYTES = 4000
-_END_S = 5.0
+_END_S = 25.0
+"""How long a run may take to end. Its supervisor waits for the ranks on other hosts."""
+_LOOK_S = 0.1
+
+
+class OutOfTime(TaskgraphError):
+    """The check does not fit into its time budget."""
+
+
+class ResumeFailed(TaskgraphError):
+    """The program runs, but fails when it is resumed."""
+
+
+class _TooManySteps(Exception):
+    """The first run is too slow for its plan, and `steps` would fit."""
+
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
 
 
 class CheckRecord(NamedTuple):
@@ -36,6 +58,10 @@ class CheckRecord(NamedTuple):
         Whether the program uses `taskgraph.steps`, and why it is not protected.
     printed, files
         For such a program: the lines that each rank has printed after the checkpoint, and the files of the run.
+    facts
+        For such a program: what its verdict depends on.
+    own_options, modules
+        As in `CheckPlan`, and the top-level modules that the program has imported.
     """
 
     has_checkpoint: bool
@@ -47,6 +73,9 @@ class CheckRecord(NamedTuple):
     gaps: Sequence[str] = ()
     printed: Sequence[Sequence[str]] = ()
     files: Mapping[str, bytes] = {}
+    facts: Mapping[str, str] = {}
+    own_options: Mapping[str, str] = {}
+    modules: Sequence[str] = ()
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
@@ -60,7 +89,36 @@ class CheckRecord(NamedTuple):
         steps = max(file["steps"] for file in files)
         gaps = list(dict.fromkeys(text for file in files for text in file["gaps"]))
         has_checkpoint = all(file["has_checkpoint"] for file in files)
-        return cls(has_checkpoint, steps, files[0]["unit"], states, sizes, files[0]["uses_steps"], gaps)
+        record = cls(has_checkpoint, steps, files[0]["unit"], states, sizes, files[0]["uses_steps"], gaps)
+        return record._replace(
+            facts={name: value for file in files for name, value in file["facts"].items()},
+            own_options=files[0]["own_options"],
+            modules=sorted({name for file in files for name in file["modules"]}),
+        )
+
+    def timers(self) -> tuple[str, ...]:
+        """Return the paths of the values that were read from a clock, and so were not compared."""
+        states = (state for steps in self.states.values() for state in steps.values())
+        return tuple({path: None for state in states for path, sample in state.items() if sample.digest is None})
+
+    def has_evidence(self) -> bool:
+        """Return whether the steps have printed anything, or changed a value that is not a counter."""
+        for steps in self.states.values():
+            for path in {path for state in steps.values() for path in state}:
+                samples = [state[path] for state in steps.values() if path in state and state[path].digest is not None]
+                if len({sample.digest for sample in samples}) > 1 and not _is_counter(samples):
+                    return True
+        return any(self.printed)
+
+
+def _is_counter(samples: Sequence[Sample]) -> bool:
+    """Return whether a value is a number that moves by a fixed amount, as the variable of a loop or a time does."""
+    try:
+        increments = [float(new.text) - float(old.text) for old, new in itertools.pairwise(samples)]
+    except ValueError:
+        return False
+    signs = [amount[0] for amount in {f"{increment:+.6g}" for increment in increments if increment}]
+    return len(set(signs)) == len(signs)  # that of an inner loop also jumps back
 
 
 class Difference(NamedTuple):
@@ -86,22 +144,12 @@ def differences(first: CheckRecord, second: CheckRecord, ignore: Sequence[str] =
         others = second.states.get(task, {})
         common = [where for where in steps if where in others]
         for number, where in enumerate(common):
-            for path in _differing(steps[where], others[where], ignore):
-                one = Difference(number, where, task, path, steps[where].get(path), others[where].get(path))
-                found.setdefault((task, path), one)
+            for path in differing(steps[where], others[where], lambda one, other: one.digest == other.digest):
+                samples = steps[where].get(path), others[where].get(path)
+                is_timer = any(sample is not None and sample.digest is None for sample in samples)
+                if not (is_timer or matches(path, ignore)):
+                    found.setdefault((task, path), Difference(number, where, task, path, *samples))
     return sorted(found.values(), key=lambda one: (one.number, one.task))
-
-
-def _differing(one: Mapping[str, Sample], other: Mapping[str, Sample], ignore: Sequence[str]) -> Iterator[str]:
-    for path in {**one, **other}:
-        digests = {run[path].digest if path in run else "missing" for run in (one, other)}
-        is_same = len(digests) == 1 or None in digests
-        if not is_same and not any(_is_within(path.removeprefix("global "), pattern) for pattern in ignore):
-            yield path
-
-
-def _is_within(path: str, pattern: str) -> bool:
-    return fnmatch.fnmatchcase(path, pattern) or (f"{path}.").startswith((f"{pattern}.", f"{pattern}["))
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +187,8 @@ class Check:
         Starts the program.
     plan
         That of the first run. Its directory is empty.
+    timeout_s, deadline
+        The time for each run, and when the whole check has to be over, by `time.monotonic`.
     ignore
         Paths that may differ, or patterns of them.
     ranks
@@ -148,20 +198,27 @@ class Check:
     command: Sequence[str]
     plan: CheckPlan
     timeout_s: float
+    deadline: float = math.inf
     ignore: Sequence[str] = ()
     ranks: int = 1
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
 
     def run(self) -> Findings:
-        """Run the program two to four times. One that is too short for the plan runs once more, with fewer steps.
+        """Run the program two to four times. If it is too short or too slow for the plan, begin again with fewer steps.
 
         Raises
         ------
+        OutOfTime
+            Not even a check of one step fits before the deadline.
+        ResumeFailed
+            The resumed program fails.
         TaskgraphError
             The program fails, starts no job, or has no boundary.
         """
-        Path(self.plan.directory, "began").touch()
-        first = self._record(0)
+        try:
+            first = self.record(0)
+        except _TooManySteps as slow:
+            return self._with_steps(slow.steps).run()
         if first.gaps:
             return Findings(first)
         if not first.has_checkpoint:
@@ -172,21 +229,28 @@ class Check:
                     f"{first.unit}s. "
                     "A loop over range is not protected"
                 )
-            directory = Path(self.plan.directory, "shorter")
-            directory.mkdir()
-            return replace(self, plan=self.plan._replace(steps=steps, directory=str(directory))).run()
-        resumed = self._record(1)
+            return self._with_steps(steps).run()
+        resumed = self.record(1)
         found = differences(first, resumed, self.ignore)
         at_once, later = [one for one in found if not one.number], [one for one in found if one.number]
         later += _other_steps(first, resumed)
         if not later and not self._results([first, resumed]):
             return Findings(first, at_once=at_once)
-        runs = [first, resumed, self._record(2)]
-        runs += [self._record(3)] if self._results(runs) else []
+        try:
+            runs = [first, resumed, self.record(2)]
+            runs += [self.record(3)] if self._results(runs) else []
+        except OutOfTime:
+            names = listed(dict.fromkeys(one.path for one in later)) or "the output"
+            raise OutOfTime(f"a resume has changed {names}, and the check could not find out why") from None
         random = {(one.task, one.path) for one in differences(resumed, runs[2], self.ignore)}
         lost = [one for one in later if (one.task, one.path) not in random]
         unrepeatable = [one for one in later if (one.task, one.path) in random]
         return Findings(first, lost, unrepeatable, at_once, self._results(runs))
+
+    def _with_steps(self, steps: int) -> Check:
+        directory = Path(self.plan.directory, "shorter")
+        directory.mkdir()
+        return replace(self, plan=self.plan._replace(steps=steps, directory=str(directory)))
 
     def _results(self, runs: Sequence[CheckRecord]) -> list[str]:
         """Describe what a resume changes for the user, given the runs so far."""
@@ -195,12 +259,13 @@ class Check:
             if how := in_lines(first, resumed, [(one.printed[rank], other.printed[rank]) for one, other in pairs]):
                 found.append(f"rank {rank} prints {how}")
         files = in_files([one.files for one in runs])
-        return found[:1] + [
-            f"{name}: {how}" for name, how in files if not any(_is_within(name, one) for one in self.ignore)
-        ]
+        return found[:1] + [f"{name}: {how}" for name, how in files if not matches(name, self.ignore)]
 
-    def _record(self, run: int) -> CheckRecord:
+    def record(self, run: int) -> CheckRecord:
+        """Make one run of the plan, and return its record."""
         directory = Path(self.plan.directory)
+        if not run:
+            (directory / "began").touch()
         output = directory / f"{run}.output"
         plan = self.plan._replace(run=run)
         if os.path.isdir(plan.kept):
@@ -222,28 +287,44 @@ class Check:
         if status is None:
             how = f"has not done its steps within {self.timeout_s:g} s: give fewer --steps, or a --timeout"
         text = b"".join(path.read_bytes() for path in (output, *logs))[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
-        raise TaskgraphError(f"{what} {how}" + (f". It printed:\n{text}" if text else ""))
+        failure = TaskgraphError if plan.writes or status is None else ResumeFailed
+        raise failure(f"{what} {how}" + (f". It printed:\n{text}" if text else ""))
 
     def _execute(self, plan: CheckPlan, output: Path) -> int | None:
         """Run the program, and end all that it has started. Return its status, or None if it takes too long."""
-        # The program exits without MPI_Finalize, so Open MPI would leave its shared memory in /dev/shm.
-        defaults = {"PYTHONHASHSEED": "0", "OMPI_MCA_btl_sm_backing_directory": plan.directory}
-        environ = {**defaults, **self.environ, "TASKGRAPH_CHECK": plan.encode()}
+        environ = {**self.environ, "TASKGRAPH_CHECK": plan.encode()}
         with output.open("wb") as file:
             process = subprocess.Popen(
                 self.command, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
             )
         try:
-            return process.wait(self.timeout_s)
-        except subprocess.TimeoutExpired:
-            return None
+            return self._wait(process, plan)
         finally:
-            process.send_signal(signal.SIGINT)  # lets a launcher end its ranks
+            # The second signal tells ``taskgraph run`` to end its ranks at once, without a checkpoint.
+            process.send_signal(signal.SIGINT)
+            process.send_signal(signal.SIGTERM)
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_END_S)
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+
+    def _wait(self, process: subprocess.Popen[bytes], plan: CheckPlan) -> int | None:
+        """Wait for a run, and watch whether the steps of the first one fit before the deadline."""
+        launched, begun_s = time.monotonic(), list[float]()
+        while (now := time.monotonic()) - launched < self.timeout_s:
+            with suppress(subprocess.TimeoutExpired):
+                return process.wait(_LOOK_S)
+            steps = plan.steps
+            if not plan.run and self.deadline < math.inf:
+                with suppress(FileNotFoundError):  # reading, unlike stat, makes NFS fetch the current size
+                    begun_s += [now - launched] * (len(Path(plan.directory, PACE).read_bytes()) - len(begun_s))
+                steps = fitting_steps(plan.steps, begun_s, now - launched, self.deadline - now)
+            if now > self.deadline or steps == 0 < plan.steps:
+                raise OutOfTime("the check could not compare a single step")
+            if steps < plan.steps:
+                raise _TooManySteps(steps)
+        return None
 
 
 def _other_steps(first: CheckRecord, resumed: CheckRecord) -> list[Difference]:

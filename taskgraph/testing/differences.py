@@ -10,7 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.resume.divergence import Agreement, Habits, compare
+from taskgraph.protocol.paths import differing
+from taskgraph.resume.divergence import rounding_error
 from taskgraph.state.excerpts import excerpts_of
 from taskgraph.tasks.canonical import Leaf, ValueKind, encoded
 from taskgraph.tasks.objects import Incomparable, leaves_of
@@ -18,8 +19,6 @@ from taskgraph.testing.printed import of_program
 
 _SHOWN = 3
 """How many lines of a difference are shown."""
-_ROUNDING = 1e-5
-"""A whole run may gather rounding errors up to this part of a value."""
 
 
 class Differences(NamedTuple):
@@ -43,20 +42,16 @@ class Differences(NamedTuple):
 def in_values(expected: Iterable[tuple[str, Leaf]], found: Iterable[tuple[str, Leaf]]) -> str | None:
     """Describe the first leaf that differs, with both values. Return None if all are equal."""
     one, other = dict(expected), dict(found)
-    differing = [path for path in one | other if not _equal(one, other, path)]
-    if not differing:
+    paths = differing(one, other, lambda first, second: encoded(first) == encoded(second))
+    if not paths:
         return None
     # The difference of a value says more than that of its type.
-    path = min(differing, key=lambda path: isinstance(one.get(path, other.get(path)), ValueKind))
+    path = min(paths, key=lambda path: isinstance(one.get(path, other.get(path)), ValueKind))
     if path not in other:
         return f"{path} is {_shown(one[path])} without failures, and missing with them"
     if path not in one:
         return f"{path} is {_shown(other[path])} with failures, and missing without them"
     return _in_leaf(path, one[path], other[path])
-
-
-def _equal(one: dict[str, Leaf], other: dict[str, Leaf], path: str) -> bool:
-    return path in one and path in other and encoded(one[path]) == encoded(other[path])
 
 
 def _in_leaf(path: str, expected: Leaf, found: Leaf) -> str:
@@ -75,11 +70,10 @@ def _in_leaf(path: str, expected: Leaf, found: Leaf) -> str:
 
 
 def _rounding(expected: NDArray[np.generic], found: NDArray[np.generic]) -> str:
-    """Say so if two arrays differ as sums in another order do."""
-    habits = Habits(reads_clocks=False, makes_empty_arrays=False)
-    outcome = compare({}, excerpts_of({"": expected}), excerpts_of({"": found}), habits)
-    is_tiny = outcome.agreement is Agreement.ROUNDED and 0 < outcome.rounding < _ROUNDING
-    return f"; its samples differ by {outcome.rounding:.0e} of their size, as by rounding" if is_tiny else ""
+    """Say so if two arrays differ only within the precision of their type."""
+    first, second = (excerpts_of({"": array}).get("") for array in (expected, found))
+    error = first and second and rounding_error(first, second)
+    return f"; its samples differ by {error:.0e} of their size, as by rounding" if error else ""
 
 
 def _rows(array: NDArray[np.generic]) -> NDArray[np.uint8]:

@@ -118,6 +118,14 @@ def test_pbs_is_asked_for_the_resources():
     assert {f"#PBS {one}" for one in [chunk, "-A p1", "-q long", "-l walltime=1:00:00", "-m ae"]} <= set(lines)
 
 
+@pytest.mark.parametrize("system", ["slurm", "pbs"])
+def test_a_script_checks_its_program_within_a_part_of_the_time_limit(system):
+    assert " --check --check-budget 600 d.py" in written("--check", "d.py", system=system)
+    line = " --check --check-budget 300 '--check-ignore=took[*]' d.py"
+    assert line in written("--time", "20m", "--check-ignore", "took[*]", "d.py", system=system)
+    assert CliRunner().invoke(main, [system, "script", "--check-budget", "1h", "d.py"]).exit_code == 2
+
+
 def test_pbs_gets_one_placement_and_nothing_that_only_slurm_reads():
     assert written("--directive=-l place=excl", "d.py", system="pbs").count("place=") == 1
     for words in (["--gpus", "a100:4"], ["--directive=--exclusive"]):

@@ -52,8 +52,9 @@ def on_small_disk(folder, megabytes, commands):
 
 
 def is_named(done, path, why):
-    """Return whether a job has warned of a file, and has said so again in its last line."""
-    *earlier, last = [line for line in done.stderr.splitlines() if line.startswith("taskgraph:") or "differ" in line]
+    """Return whether a job has warned of a file, and has said so again at its end, before any verdict."""
+    lines = (line for line in done.stderr.splitlines() if line.startswith("taskgraph:") or "differ" in line)
+    *earlier, last = (line for line in lines if not line.startswith(("taskgraph: verified", "taskgraph: not verified")))
     return any(path in line and f"({why})" in line for line in earlier) and path in last and "may differ" in last
 
 

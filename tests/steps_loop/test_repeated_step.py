@@ -1,4 +1,4 @@
-"""After a failure a job says whether the first step that runs again gives the same values."""
+"""After a failure a job says whether the first repeated step gives the same values, and ends with a verdict."""
 
 from __future__ import annotations
 
@@ -36,18 +36,19 @@ WITHOUT_CLOSURES = """
 
 def verdicts(done):
     assert done.status == 0, done
-    return re.findall(r"taskgraph: (.*(?:run again,|be compared|may be wrong).*)", done.stderr)
+    return re.findall(r"taskgraph: (.*(?:was repeated|be compared|may be wrong|verified).*)", done.stderr)
 
 
 def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
     done = run(with_library(tmp_path, SELDOM + MOMENTUM), env=ENV)
-    assert verdicts(done) == ["step 4 has run again, and has given the same values"]
+    assert verdicts(done) == [f"{start}step 4 was repeated and gave the same values" for start in ("", "verified: ")]
+    assert done.stderr.splitlines()[-1].startswith("taskgraph: verified")
 
 
 def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
     done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
     at_once, last = verdicts(done)
-    assert at_once.startswith("NOT PROTECTED: step 4 has run again, and has given other values to weights. ")
+    assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave other values to weights. ")
     assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
 
 
@@ -55,14 +56,18 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
 @pytest.mark.parametrize(
     ("step", "said"),
     [
-        ("total += libc.rand() * comm.rank", r"NOT PROTECTED: .* other values to total on rank 1\. "),
+        ("total += libc.rand() * comm.rank", r"NOT PROTECTED: .* whatever has changed total on rank 1: "),
         (
             "began = time.time(); comm.Barrier(); total += time.time() - began",
-            r".*may be measured times.*: total$",
+            r"not verified: a repeated step gave other values to total\. .* taskgraph check -n 2 \S+script.py$",
         ),
-        ("u += 1 + 1e-13 * os.path.exists('once.')", r".*the same values up to rounding \(1e-13 of what it changes\)$"),
+        (
+            "u += 1 + 1e-15 * os.path.exists('once.')",
+            r"verified: .* differs only by rounding in u, ",
+        ),
+        ("total += 1", r"not verified: step 4 was repeated, but has changed no numbers"),
     ],
-    ids=["a hidden generator", "a timer", "rounding"],
+    ids=["a hidden generator", "a timer", "rounding", "a counter"],
 )
 def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
     source = f"""
@@ -74,29 +79,57 @@ def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
         {step}
     say(total, u)
     """
-    assert re.match(said, verdicts(run(write(tmp_path, SELDOM + source)))[0])
+    assert re.match(said, verdicts(run(write(tmp_path, SELDOM + source)))[-1])
 
 
 @pytest.mark.soak
 def test_a_failure_right_after_a_snapshot_leaves_nothing_to_compare(tmp_path):
     done = run(with_library(tmp_path, MOMENTUM), ranks=1, faults="kill rank=0 step=3", env=ENV)
     assert [one.partition(":")[0] for one in verdicts(done)] == [
-        "the repeated steps could not be compared with their first run"
+        "the repeated steps could not be compared with their first run",
+        "not verified",
     ]
 
 
 @pytest.mark.soak
-def test_a_stop_repeats_no_step_and_its_resume_says_nothing_of_it(tmp_path):
+def test_a_stop_repeats_no_step_so_its_resume_is_not_verified(tmp_path):
     source = "for step in tg.steps(6):\n    say(step)\n    stop_at(2, step)"
     first, second = stopped_and_resumed(write(tmp_path, source), ranks=2)
-    assert ((first.stdout + second.stdout).split(), verdicts(second)) == (list("012345"), [])
+    assert ((first.stdout + second.stdout).split(), "verified" in first.stderr) == (list("012345"), False)
+    assert verdicts(second) == [
+        "not verified: no step was repeated and compared after the resume. To verify the program, run: "
+        f"taskgraph check -n 2 --checkpoint saved {tmp_path}/script.py"
+    ]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("changed", [None, "script.py", "rate"])
+def test_a_verdict_lasts_across_a_stop_unless_the_source_or_an_input_changes(tmp_path, changed):
+    source = """
+    rate, u = float(open("rate").read()), np.ones(20)
+    for step in tg.steps(12):
+        step == 6 and die_once(rank=0)
+        step == 8 and once("stop") and os.kill(os.getpid(), signal.SIGUSR1)
+        u *= rate
+        time.sleep(0.1 * (step > 7))
+    """
+    script = write(tmp_path, SELDOM + source)
+    (tmp_path / "rate").write_text("0.5")
+    first = run(script, ranks=1, checkpoint="saved")
+    assert (first.status, "taskgraph: verified" in first.stderr) == (75, True), first
+    if changed:
+        (tmp_path / changed).write_text((tmp_path / changed).read_text() + "\n")
+    (last,) = verdicts(run(script, ranks=1, checkpoint="saved"))
+    revoked = f"not verified: {tmp_path}/{changed} has changed since the job was verified"
+    assert last.startswith(revoked if changed else "verified: step 4 was repeated")
 
 
 def test_a_note_is_found_by_its_snapshot_until_newer_ones_replace_it_or_a_kill_cuts_it_short(tmp_path):
     notes, excerpts = StepNotes(tmp_path, 0), excerpts_of({"u": np.arange(5.0), "name": "a"})
     for snapshot in range(NOTES + 1):
         notes.write(snapshot, excerpts)
-    assert [StepNotes(tmp_path, 0).read(one) for one in (0, 1, NOTES)] == [None, excerpts, excerpts]
+    assert StepNotes(tmp_path, 0).read(0) is None
+    assert [StepNotes(tmp_path, 0).read(one)[0] for one in (1, NOTES)] == [excerpts, excerpts]
     assert StepNotes(tmp_path, 1).read(1) is None
     for path in tmp_path.iterdir():
         path.write_bytes(path.read_bytes()[:-9])

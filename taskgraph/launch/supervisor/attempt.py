@@ -84,6 +84,10 @@ class Attempt(SupervisedAttempt):
         with contextlib.suppress(OSError):
             write_atomically(self.directory / f"{self.number}.cause", why)
 
+    def note_check_result(self, text: str) -> None:
+        """Pass the result of a check on to the ranks of all attempts."""
+        write_atomically(self.directory / "verdict", text)
+
     def hold(self) -> None:
         """Let the ranks of this attempt wait before they take over the snapshots."""
         write_atomically(self._file("held"), "")

@@ -97,13 +97,18 @@ class Supervisor:
         self.was_stopped_by_user = False
         """Whether ``taskgraph stop`` has ended the job."""
 
-    def run(self, first: Attempt | None = None) -> int:
-        """Run the job to its end, and return its status. `first` continues the run of another supervisor."""
+    def run(self, first: Attempt | None = None, *, check_result: str = "") -> int:
+        """Run the job to its end, and return its status.
+
+        `first` continues the run of another supervisor. `check_result` is passed on to the ranks.
+        """
         attempt = first or Attempt.begin()
         with ExitStack() as undo:
             undo.callback(attempt.close)
             undo.callback(self._end_what_is_left, attempt)
             self._install_handlers(undo)  # before the launch runs other programs
+            if check_result:
+                attempt.note_check_result(check_result)
             attempt = replace(attempt, first_ranks=attempt.first_ranks or self._launch.first.ranks)
             if self._launch.for_network:
                 self._say(f"if a rank dies, the job is relaunched: {self._launch.for_network}")

@@ -1,0 +1,177 @@
+"""Decide whether a resumed job is verified, not verified, or not protected. No I/O.
+
+Rule 1: only evidence verifies a job: a repeated step that agreed with its first run, or a check that has passed.
+Rule 2: evidence belongs to the facts under which it was gathered: source, inputs, ranks and versions of libraries. If
+    one of them changes, the evidence is void.
+Rule 3: a value that has differed in a repeated step revokes all evidence, earlier or later, since the result may
+    already contain the error. Only a passed check that has set this value aside as a timer explains it.
+Rule 4: a failed check outweighs a repeated step that agreed. It has compared more steps, and whole values.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from enum import IntEnum
+from typing import NamedTuple
+
+from taskgraph.protocol.paths import differing, listed, matches, outermost
+
+Facts = Mapping[str, str]
+"""What a verdict depends on. A key names a fact for people, such as a file, and its value is a digest or a version."""
+
+_MOST_DOUBTS = 100
+"""Each snapshot contains the doubts. Beyond this number one entry, which no check can explain, stands for the rest."""
+
+
+class Assurance(IntEnum):
+    """How far the result of a resumed job can be trusted. The highest value among the ranks is that of the job."""
+
+    VERIFIED = 0
+    NOT_VERIFIED = 1
+    NOT_PROTECTED = 2
+
+
+class ResumeVerdict(NamedTuple):
+    """A level of assurance, and the reason for it."""
+
+    assurance: Assurance
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{('verified', 'not verified', 'NOT PROTECTED')[self.assurance]}: {self.reason}"
+
+
+def changes(then: Facts, now: Facts) -> str:
+    """Return a clause that names the facts that have changed, or an empty string.
+
+    Only facts that both sides know are compared. Ranks read different files, and a resumed program may skip the import
+    of a library.
+    """
+    names = differing(then, now, only_common=True)
+    return f"{listed(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The outcome of ``taskgraph check``, as it is stored beside the checkpoints.
+
+    Attributes
+    ----------
+    ignored
+        The paths and patterns that the user has excluded from the comparison.
+    timers
+        The paths that the check has recognized as readings of a clock.
+    short_budget_s
+        The time budget, if the check did not fit into it.
+    """
+
+    verdict: ResumeVerdict
+    facts: Facts
+    ignored: tuple[str, ...] = ()
+    timers: tuple[str, ...] = ()
+    short_budget_s: float | None = None
+
+    def answers(self, facts: Facts, ignored: Iterable[str], budget_s: float) -> bool:
+        """Return whether another check with these options would only repeat this one."""
+        has_more_time = self.short_budget_s is not None and budget_s > self.short_budget_s
+        return not (changes(self.facts, facts) or has_more_time) and set(ignored) == set(self.ignored)
+
+    def encode(self) -> str:
+        """Return the result as JSON."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def decode(cls, text: str) -> CheckResult | None:
+        """Return the result that `encode` has written. Anything else, such as a damaged file, is no evidence."""
+        try:
+            fields = json.loads(text)
+            assurance, reason = fields["verdict"]
+            verdict, budget_s = ResumeVerdict(Assurance(assurance), str(reason)), fields["short_budget_s"]
+            ignored, timers = (tuple(map(str, fields[name])) for name in ("ignored", "timers"))
+            return cls(verdict, dict(fields["facts"]), ignored, timers, None if budget_s is None else float(budget_s))
+        except (ValueError, TypeError, KeyError):
+            return None
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeEvidence:
+    """What one rank knows about the resumes of its job.
+
+    Attributes
+    ----------
+    facts
+        Those of the current launch.
+    agreement
+        Describes a repeated step that agreed with its first run under these facts, if there was one.
+    doubts
+        The paths that have differed in a repeated step, and may be timers as well as lost state.
+    check
+        The check that was made under these facts.
+    lack
+        Why there is no evidence, for the case that there is none.
+    """
+
+    facts: Facts = field(default_factory=dict)
+    agreement: str = ""
+    doubts: tuple[str, ...] = ()
+    check: CheckResult | None = None
+    lack: str = "no step was repeated and compared after the resume"
+
+    def resumed(self, facts: Facts, check: CheckResult | None) -> ResumeEvidence:
+        """Return what is left of this evidence in a new launch, given its facts and the stored check."""
+        now = ResumeEvidence(facts, self.agreement, self.doubts, check)
+        if check is not None and (changed := changes(check.facts, facts)):
+            now = replace(now, check=None, lack=f"{changed} since the program was checked")
+        if self.agreement and (changed := changes(self.facts, facts)):
+            now = replace(now, agreement="", lack=f"{changed} since the job was verified")
+        return now
+
+    def converted(self) -> ResumeEvidence:
+        """Return the evidence after a resume on another number of ranks. No check exercises that conversion."""
+        has_failed = self.check is not None and self.check.verdict.assurance is Assurance.NOT_PROTECTED
+        lack = "the job has resumed on another number of ranks"
+        return replace(self, agreement="", check=self.check if has_failed else None, lack=lack)
+
+    def agreed(self, agreement: str) -> ResumeEvidence:
+        """Return the evidence after a repeated step has agreed with its first run."""
+        return replace(self, agreement=agreement)
+
+    def doubted(self, paths: Iterable[str]) -> ResumeEvidence:
+        """Return the evidence after these paths have differed in a repeated step."""
+        doubts = tuple(dict.fromkeys((*self.doubts, *paths)))
+        return replace(self, doubts=(*doubts[:_MOST_DOUBTS], "further values") if doubts[_MOST_DOUBTS:] else doubts)
+
+    @property
+    def excused(self) -> tuple[str, ...]:
+        """The paths and patterns that may differ, according to a check that has passed."""
+        if self.check is None or self.check.verdict.assurance is not Assurance.VERIFIED:
+            return ()
+        return *self.check.ignored, *self.check.timers
+
+    @property
+    def verdict(self) -> ResumeVerdict:
+        """The verdict that follows from this evidence."""
+        checked = None if self.check is None else self.check.verdict
+        if checked is not None and checked.assurance is Assurance.NOT_PROTECTED:
+            return checked
+        if unexplained := outermost(path for path in self.doubts if not matches(path, self.excused)):
+            return ResumeVerdict(Assurance.NOT_VERIFIED, f"a repeated step gave other values to {listed(unexplained)}")
+        if checked is not None and checked.assurance is Assurance.VERIFIED:
+            return checked
+        if self.agreement:
+            return ResumeVerdict(Assurance.VERIFIED, self.agreement)
+        return checked or ResumeVerdict(Assurance.NOT_VERIFIED, self.lack)
+
+    def encode(self) -> str:
+        """Return the part that a snapshot carries to the next launch. Each launch reads the check anew."""
+        if not (self.agreement or self.doubts):
+            return ""
+        return json.dumps([dict(self.facts) if self.agreement else {}, self.agreement, self.doubts])
+
+    @classmethod
+    def decode(cls, text: str) -> ResumeEvidence:
+        """Return the evidence that `encode` has written."""
+        facts, agreement, doubts = json.loads(text) if text else ({}, "", ())
+        return cls(facts, agreement, tuple(doubts))

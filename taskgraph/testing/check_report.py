@@ -1,0 +1,71 @@
+"""Word the findings of a check for the user."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from taskgraph.record.words import counted
+from taskgraph.testing.check import CheckRecord, Difference, Findings
+
+_MOST = 8
+
+_WAYS_OUT = """\
+A failure or a resume would change the result. What differs first is computed from state that taskgraph cannot see, such
+as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each step,
+as by a seed from the number of the step; make the object in each step; or teach taskgraph how to keep it, by
+tg.register or tg.register_global. In a graph program, protect it. What np.empty has left unwritten differs too, and
+does no harm: name it by {ignore} PATH."""
+
+_UNREPEATABLE = """\
+These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
+numbers without a seed. Give it seeds, and use {ignore} PATH for values that do not affect the result."""
+
+
+def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
+    """Yield the lines of the report. `ignore` is the option by which the user can exclude a value."""
+    first = found.first
+    if first.gaps:
+        yield from (f"NOT PROTECTED: {text}" for text in first.gaps[:_MOST])
+        return
+    yield _costs(first)
+    if found.lost or found.results:
+        results = (f"  {text}" for text in found.results[:_MOST])
+        yield from ("", "LOST STATE: these values differ after a resume", *_lines(found.lost), *results, "")
+        yield _WAYS_OUT.format(ignore=ignore)
+    if found.unrepeatable:
+        yield from ("", "UNDECIDED", *_lines(found.unrepeatable), "", _UNREPEATABLE.format(ignore=ignore))
+    is_wrong = bool(found.lost or found.results or found.unrepeatable)
+    if at_once := [one for one in found.at_once if is_wrong or not one.is_opaque]:
+        effect = "and may be the cause" if is_wrong else "but nothing else depends on them so far"
+        yield from ("", f"These differ right after the resume, {effect}:", *_lines(at_once))
+    if not is_wrong:
+        steps = list(next(iter(first.states.values()), ["the end"]))
+        values = len({(task, path) for task, states in first.states.items() for one in states.values() for path in one})
+        yield f"OK: {values} values are the same after a resume, from {steps[0]} to {steps[-1]}."
+        if first.uses_steps:
+            lines = counted(sum(map(len, first.printed)), "printed line")
+            yield f"So are {lines} and {counted(len(first.files), 'file')}."
+        if not first.has_evidence():
+            yield "But these steps have changed nothing except counters, so this does not verify the program."
+        yield "State that the program first uses in a later step is not checked; raise --steps for that."
+
+
+def _costs(record: CheckRecord) -> str:
+    sizes, times = [size for size, _ in record.sizes.values()], [seconds for _, seconds in record.sizes.values()]
+    return (
+        f"state: {sum(sizes):,} bytes in {len(sizes)} task{'s' * (len(sizes) != 1)}; "
+        f"a snapshot takes about {1000 * max(times, default=0):.1f} ms for each task"
+    )
+
+
+def _lines(differences: Sequence[Difference]) -> Iterator[str]:
+    """Describe each path once, for the first task in which it differs."""
+    of_path: dict[str, list[Difference]] = {}
+    for one in differences:
+        of_path.setdefault(one.path, []).append(one)
+    for path, (one, *others) in list(of_path.items())[:_MOST]:
+        then, now = ("missing" if sample is None else sample.text for sample in (one.first, one.second))
+        values = f": {now}, not {then}" if then and now else ""
+        yield f"  {path}, at {one.where} in task {one.task}{f' and {len(others)} more' if others else ''}{values}"
+    if len(of_path) > _MOST:
+        yield f"  and {len(of_path) - _MOST} more"

@@ -1,0 +1,118 @@
+"""A resumed job is verified only by evidence, and only for the facts under which that was gathered."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskgraph.protocol.check_budget import fitting_steps
+from taskgraph.protocol.paths import differing, listed, matches, outermost
+from taskgraph.protocol.verdict import Assurance, CheckResult, ResumeEvidence, ResumeVerdict
+
+NAMES = ["the number of ranks", "/home/me/fit.py", "the version of numpy"]
+FACTS = st.fixed_dictionaries(dict.fromkeys(NAMES, st.sampled_from("12")))
+PATHS = st.sampled_from(["took", "took[3]", "u", "model.bias"])
+CHECKS = st.builds(
+    CheckResult,
+    st.builds(ResumeVerdict, st.sampled_from(Assurance), st.just("by the check")),
+    FACTS,
+    st.lists(PATHS, max_size=2).map(tuple),
+)
+# A launch: its facts, the stored check, and what its repeated step shows: nothing, agreement, or a path that differs.
+LAUNCHES = st.lists(st.tuples(FACTS, st.none() | CHECKS, st.none() | st.just(True) | PATHS), min_size=1, max_size=6)
+
+
+def after(launches):
+    evidence = ResumeEvidence()
+    for facts, check, step in launches:
+        stored = check and CheckResult.decode(check.encode())
+        evidence = ResumeEvidence.decode(evidence.encode()).resumed(facts, stored)
+        if step is not None:
+            evidence = evidence.agreed("by a step") if step is True else evidence.doubted([step])
+    return evidence
+
+
+@given(LAUNCHES)
+def test_a_job_is_verified_exactly_if_it_has_current_evidence_and_no_unexplained_difference(launches):
+    facts, check, _ = launches[-1]
+    checked = check.verdict.assurance if check is not None and check.facts == facts else None
+    changes = [at for at, launch in enumerate(launches) if launch[0] != facts]
+    has_agreed = any(step is True for _, _, step in launches[max(changes, default=-1) + 1 :])
+    excused = check.ignored if checked is Assurance.VERIFIED else ()
+    has_doubt = any(isinstance(step, str) and not matches(step, excused) for _, _, step in launches)
+
+    assurance = after(launches).verdict.assurance
+    assert (assurance is Assurance.NOT_PROTECTED) == (checked is Assurance.NOT_PROTECTED)
+    has_evidence = checked is Assurance.VERIFIED or (has_agreed and checked is not Assurance.NOT_PROTECTED)
+    assert (assurance is Assurance.VERIFIED) == (has_evidence and not has_doubt)
+
+
+@given(LAUNCHES)
+def test_no_earlier_evidence_verifies_a_resume_on_another_number_of_ranks(launches):
+    assert after(launches).converted().verdict.assurance is not Assurance.VERIFIED
+
+
+@given(FACTS, st.sampled_from(NAMES))
+def test_a_revoked_verdict_names_what_has_changed(facts, name):
+    verdict = after([(facts, None, True), (facts | {name: "3"}, None, None)]).verdict
+    assert str(verdict) == f"not verified: {name} has changed since the job was verified"
+
+
+def test_a_snapshot_carries_a_bounded_number_of_doubts_and_forgets_none_by_that():
+    passed = CheckResult(ResumeVerdict(Assurance.VERIFIED, "by the check"), {}, ("took*",))
+    evidence = ResumeEvidence(check=passed).doubted([*(f"took{number}" for number in range(5000)), "u"])
+    assert len(evidence.encode()) < 5000
+    assert evidence.verdict.assurance is Assurance.NOT_VERIFIED
+
+
+@given(st.text() | st.sampled_from(["[]", "{}", '{"verdict": [7, ""]}', "null"]))
+def test_a_damaged_result_is_no_evidence(text):
+    assert CheckResult.decode(text) is None
+
+
+@given(CHECKS)
+def test_a_check_is_repeated_only_for_other_facts_other_exclusions_or_more_time_than_was_too_little(check):
+    assert check.answers(check.facts, check.ignored, 600)
+    assert not check.answers(check.facts | {NAMES[0]: "3"}, check.ignored, 600)
+    assert not check.answers(check.facts, (*check.ignored, "other"), 600)
+    short = replace(check, short_budget_s=60)
+    assert [short.answers(check.facts, check.ignored, budget_s) for budget_s in (30, 60, 61)] == [True, True, False]
+
+
+def simulated(start_s, step_s, budget_s):
+    """Return the steps of a check of a program with a steady pace, and when it ends. It looks ten times per step."""
+    planned, used_s = 10, 0.0
+    while planned:
+        for look in range(20 * planned):
+            now_s = start_s + step_s * look / 10
+            begun_s = [start_s + step_s * step for step in range(look // 10 + 1)]
+            if (steps := fitting_steps(planned, begun_s, now_s, budget_s - used_s - now_s)) != planned:
+                assert 0 <= steps < planned
+                planned, used_s = steps, used_s + now_s
+                break
+        else:
+            return planned, used_s + 2 * start_s + 3 * planned * step_s
+    return 0, used_s
+
+
+@given(st.floats(0.1, 100), st.floats(0.001, 1000), st.floats(300, 5000))
+def test_a_check_ends_within_its_budget_and_gives_up_only_if_there_is_little_room(start_s, step_s, budget_s):
+    steps, ends_s = simulated(start_s, step_s, budget_s)
+    assert ends_s <= budget_s + step_s / 10
+    assert steps or 3 * start_s + 5 * step_s > 0.85 * budget_s
+    assert steps == 10 or 2 * start_s + 31 * step_s > budget_s
+
+
+def test_steps_of_minutes_are_checked_and_a_slow_first_step_does_not_shorten_the_check():
+    assert simulated(start_s=10, step_s=120, budget_s=600)[0] == 1
+    assert fitting_steps(10, [5, 45], 45, 555) == fitting_steps(10, [5, 45, 46, 47], 47, 553) == 10
+
+
+def test_paths_are_compared_matched_and_listed_by_their_parts():
+    assert differing({"a": 1, "b": 2, "c": 3}, {"b": 2, "c": 4, "d": 5}) == ["a", "c", "d"]
+    assert differing({"a": 1, "c": 3}, {"c": 4, "d": 5}, only_common=True) == ["c"]
+    assert [matches(path, ["log", "*_s"]) for path in ("log[3]", "global log.t", "logits", "a.t_s")] == [1, 1, 0, 1]
+    assert outermost(["log", "log[3]", "logits"]) == ["log", "logits"]
+    assert listed("abcdefg") == "a, b, c, d, e and 2 more"
