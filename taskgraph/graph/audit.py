@@ -26,10 +26,10 @@ from taskgraph.graph.shared_values import SharedValues
 from taskgraph.graph.task_digests import TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
+from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.replicas import JobDefinition, Replica
 from taskgraph.state import seeds
 from taskgraph.state.adapter import load_adapters
-from taskgraph.state.digest import differing
 from taskgraph.state.gaps import Gap
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context

@@ -21,10 +21,10 @@ from taskgraph.graph.calls import followed
 from taskgraph.graph.first_epoch import read_after_epochs
 from taskgraph.graph.task_digests import Digests, TaskDigests
 from taskgraph.ids import TaskId
+from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.replicas import Replica
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
-from taskgraph.state.digest import differing
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
 

@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from taskgraph.graph.task_digests import Digests, digests_of
+from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.replicas import Board, Replica
-from taskgraph.state.digest import checksum, differing
+from taskgraph.state.digest import checksum
 
 TASKS = 2
 """Of the tasks that a rank builds for a generation, so many of each class and role are compared."""

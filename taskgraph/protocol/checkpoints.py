@@ -30,6 +30,7 @@ from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
+from taskgraph.protocol.paths import listed
 
 _FORMAT = 3
 REVISION = 1
@@ -393,5 +394,4 @@ def interval_s(cost_s: float, mtbf_s: float) -> float:
 
 def few(numbers: Collection[int] | Collection[str]) -> str:
     """Return the first five numbers as text, and how many more there are."""
-    shown = ", ".join(map(str, sorted(numbers)[:5]))
-    return f"{shown} and {len(numbers) - 5} more" if len(numbers) > 5 else shown
+    return listed(map(str, sorted(numbers)))

@@ -21,15 +21,13 @@ from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
+from taskgraph.protocol.paths import differing, listed
 from taskgraph.resume.provenance import digest_of_file, is_same_content
 from taskgraph.resume.surroundings import environment_of
 from taskgraph.system.driver_source import arguments_of
 from taskgraph.system.invocation import command_directory, moves_since, with_moves
 
 Origin = Mapping[str, Any]
-
-_NAMED = 5
-"""How many differences an error message names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,13 +105,10 @@ class FinishedRun:
 
     def refusal(self, changes: Sequence[str]) -> UsageError:
         """Return the error for a command that differs."""
-        named = list(dict.fromkeys(changes))
-        if len(named) > _NAMED:
-            named[_NAMED:] = [f"{len(named) - _NAMED} more differ"]
         return UsageError(
             f"job {self.store.job!r} at {self.store.url} has finished with another program or other inputs: "
-            f"{'; '.join(named)}. resume='idempotent' keeps its results. Give this job another name=, add steps to "
-            "the finished one by resume='require', or replace it by resume='auto'"
+            f"{listed(dict.fromkeys(changes), '; ')}. resume='idempotent' keeps its results. Give this job another "
+            "name=, add steps to the finished one by resume='require', or replace it by resume='auto'"
         )
 
 
@@ -129,9 +124,8 @@ def _changes_of_command(
         yield f"the command line has {arguments_of(program)} and had {launch['arguments']}"
     now = environment_of([with_moves(path, moves) for path, _ in origin["source"].values()], origin["run"], environ)
     then = launch.get("environment", now)
-    for name in sorted({*now, *then}):
-        if now.get(name) != then.get(name):
-            yield f"the environment variable {name} differs"
+    for name in sorted(differing(then, now)):
+        yield f"the environment variable {name} differs"
 
 
 def _edited_source(origins: Sequence[Origin], driver: str | None, moves: Mapping[str, str]) -> list[str]:

@@ -21,6 +21,7 @@ from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.protocol.paths import differing
 from taskgraph.protocol.summary import Summary
 from taskgraph.resume.surroundings import environment_of, upgrades, versions
 from taskgraph.snapshots.hooks import Conclude
@@ -203,7 +204,7 @@ class Provenance:
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
         now = environment_of(modules.values(), origin["run"])
         then = origin.get("environment", now)
-        environment = [name for name in sorted({*now, *then}) if now.get(name) != then.get(name)]
+        environment = sorted(differing(then, now))
         return _Finding(task, short, has_other_source, inputs, files, environment)
 
     def _source(self) -> dict[str, str]:

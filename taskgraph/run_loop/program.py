@@ -19,6 +19,7 @@ from taskgraph.checkpoints.inputs import describe
 from taskgraph.config import Inputs
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.protocol.paths import listed
 from taskgraph.resume.provenance import Provenance
 from taskgraph.run_loop.comm.pkl5 import adapt_pkl5
 from taskgraph.run_loop.comm.requests import let_mpi4py_wait
@@ -173,7 +174,7 @@ class Program:
                 "the checkpoint has restored a timestamp of an earlier run in %s, so subtracting it from the clock "
                 "does not give the running time: add up the durations of the steps instead, and stop before a time "
                 "limit by SIGUSR1",
-                ", ".join(new[:5]) + (f" and {len(new) - 5} more" if new[5:] else ""),
+                listed(new),
             )
 
     def warn_of_threads(self) -> None:

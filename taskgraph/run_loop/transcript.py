@@ -21,6 +21,7 @@ import numpy as np
 from taskgraph._native.comm import Placeholder
 from taskgraph._native.mailbox import TaskMessage
 from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.protocol.paths import differing, listed
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.digest import checksum
 from taskgraph.state.excerpts import some_of
@@ -31,8 +32,6 @@ MOST_PARTS = 64
 """So many arrays and containers within a value count for its checksum."""
 MOST_ELEMENTS = 1024
 """About so many elements of a longer array or container count."""
-MOST_NAMES = 5
-"""So many of the variables that differ are named."""
 
 Variables = Mapping[str, object]
 """A checksum of each variable of a loop, by name."""
@@ -101,11 +100,11 @@ class Transcript:
         """Note the start of a step. Compare the variables, if a failure has stopped the task here."""
         difference = self._note(TranscriptEntry(TranscriptEvent.STEP))
         before = self._variables.pop(self._at, None)
-        names = [name for name, now in variables().items() if before.get(name, now) != now] if before else []
+        names = differing(before, variables(), only_common=True) if before else []
         if not names:
             return difference
         self._end_here()
-        return f"has another value in {', '.join(names[:MOST_NAMES])}{', ...' * (len(names) > MOST_NAMES)}"
+        return f"has another value in {listed(names)}"
 
     def stop_before_step(self, variables: Callable[[], Variables]) -> None:
         """Note the variables of a task that a failure has stopped at the start of a step."""

@@ -12,10 +12,11 @@ from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from taskgraph._native.interpreter import remember
+from taskgraph.protocol.paths import differing
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.internal import Internal
-from taskgraph.state.digest import Prints, differing, fingerprint
+from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.kind import Kind
 from taskgraph.state.origin import is_of_program
 

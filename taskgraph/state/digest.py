@@ -139,11 +139,6 @@ def checksum_of_data(value: Any) -> int:
     return checksum(value) if digest is None else digest(value)
 
 
-def differing(before: Prints, after: Prints) -> list[str]:
-    """Return the paths whose checksums differ."""
-    return [path for path in {**before, **after} if before.get(path) != after.get(path)]
-
-
 def checksum(value: Any) -> int:
     """Return a checksum of an array, or of the printed form of another object."""
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:

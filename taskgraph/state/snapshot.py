@@ -24,6 +24,7 @@ import numpy as np
 
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
+from taskgraph.protocol.paths import differing
 from taskgraph.state import holdings, random_state, settings
 from taskgraph.state.adapter import adapter_of, full_name, libraries, load_adapters
 from taskgraph.state.cached_results import (
@@ -34,7 +35,7 @@ from taskgraph.state.cached_results import (
     uses_variables_around,
 )
 from taskgraph.state.cpython.flow import code_within, rebound_after
-from taskgraph.state.digest import Prints, checksum, differing, fingerprint
+from taskgraph.state.digest import Prints, checksum, fingerprint
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.gaps import how_to_save
 from taskgraph.state.kind import Hooks, Kind

@@ -16,6 +16,7 @@ from typing import Any
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.ending import without_result
 from taskgraph.protocol.faults import Fault, parse
+from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.samples import ProvenContent
 from taskgraph.testing.differences import Differences, in_values
 
@@ -218,9 +219,7 @@ def _in_state(expected: State, found: State) -> Iterator[tuple[str, str, str]]:
     if expected.digests == found.digests:
         return
     one, other = expected.content(), found.content()
-    for name in {**expected.digests, **found.digests}:
-        if expected.digests.get(name) == found.digests.get(name):
-            continue
+    for name in differing(expected.digests, found.digests):
         if name not in one or name not in other:
             yield name, f"{name} is protected only {'with' if name in other else 'without'} failures", ""
             continue

@@ -6,13 +6,14 @@ import sys
 import types
 from collections.abc import Container, Iterable, Mapping, Sequence
 
+from taskgraph.protocol.paths import differing
 from taskgraph.run_loop.process.private import PrivateValues
 from taskgraph.run_loop.process.purity import look_at_caches
 from taskgraph.run_loop.process.walks import reach_all
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.cached_results import CachedObjects, cached_functions
 from taskgraph.state.cpython.names import globals_read
-from taskgraph.state.digest import Prints, differing, fingerprint
+from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.globals import Globals
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, LOCK, OPAQUE, can_be_pickled, is_data, is_refused_by_pickle
