@@ -16,11 +16,12 @@ from taskgraph.state import random_state
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import attributes_of, builtin_type
 from taskgraph.state.entries import Entry
-from taskgraph.state.gaps import Gap, how_to_save
+from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import reduced
 from taskgraph.state.origin import own_work
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import pack, unpack_copy
+from taskgraph.state.remedies import how_to_save
 
 MOST_BYTES = 64 << 20
 """A larger object is not copied."""

@@ -23,12 +23,13 @@ from taskgraph.state.attributes import ATOMS, dict_of, named
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import attributes_assigned
 from taskgraph.state.entries import Slot, is_ours
-from taskgraph.state.gaps import Gap, how_to_register
+from taskgraph.state.gaps import Gap
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import OBJECT, OPAQUE, SCRATCH, can_be_pickled, kind_of
 from taskgraph.state.opaque import is_opaque
 from taskgraph.state.origin import is_at_module_level, is_of_library, is_of_program
 from taskgraph.state.pickling import pack
+from taskgraph.state.remedies import how_to_register
 from taskgraph.state.snapshot import Found
 from taskgraph.state.walk import Among, Rules, Unkeepable, walk
 

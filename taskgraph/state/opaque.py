@@ -12,10 +12,11 @@ from numpy.lib.array_utils import byte_bounds
 from taskgraph._native.objects import PerType
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import ATOMS, attributes_of, slots_of
-from taskgraph.state.gaps import Gap, how_to_register, how_to_save
+from taskgraph.state.gaps import Gap
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, can_be_pickled, reduced
 from taskgraph.state.pointers import addresses_in
+from taskgraph.state.remedies import how_to_mend, how_to_save, top_object, without_swig
 from taskgraph.state.snapshot import Found
 
 _WORD = struct.calcsize("P")
@@ -35,20 +36,27 @@ def is_opaque(value: object, kind: Kind) -> bool:
 
 
 def opaque_among(found: Found) -> Iterator[Gap]:
-    """Yield a gap for each class whose objects are restored in place, and only in part."""
-    paths: dict[type, list[str]] = {}
+    """Yield a gap for each class of top objects that are restored in place, and only in part."""
+
+    def object_at(path: str) -> object:
+        return found.get(path, (None,))[0]
+
+    tops: dict[type, dict[str, None]] = {}
+    parts: dict[type, dict[type, str]] = {}
     for path, (value, kind) in found.items():
         if is_opaque(value, kind):
-            if type(value).__name__ == "SwigPyObject" and (proxy := path.rpartition(".")[0]) in found:
-                path, value = proxy, found[proxy][0]  # the program knows only the proxy
+            path, value = without_swig(path, value, object_at)
         elif not (_has_handle(value) if kind is REDUCED else kind is MEMORY and _points_beyond(value, found)):
             continue
-        paths.setdefault(type(value), []).append(path)
-    for cls, (path, *others) in paths.items():
+        top_path, top = top_object(path, value, object_at)
+        tops.setdefault(type(top), {})[top_path] = None
+        if found[path][1] is OBJECT:  # the others hold state beside their pointer, so they are never scratch
+            parts.setdefault(type(top), {}).setdefault(type(value), path)
+    for cls, (path, *others) in tops.items():
         more = f" So are {len(others)} more of its class." if others else ""
         why = f"an object of class {full_name(cls)} with memory in compiled code, which taskgraph cannot save"
-        remedy = how_to_register if found[path][1] is OBJECT else how_to_save  # the others own a pointer, and more
-        yield Gap(path, why, f"{more} {remedy(cls)}".lstrip())
+        remedy = how_to_mend(cls, parts[cls]) if cls in parts else how_to_save(cls)
+        yield Gap(path, why, f"{more} {remedy}".lstrip())
 
 
 def _has_handle(value: object) -> bool:

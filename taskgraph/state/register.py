@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import logging
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -23,6 +24,7 @@ from taskgraph.state.adapter import (
     give_protector,
     given,
     given_names,
+    is_for_steps,
     is_loading,
     libraries,
     load_adapters,
@@ -31,6 +33,7 @@ from taskgraph.state.adapter import (
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import fingerprint
 from taskgraph.state.directories import InDirectory, InSharedDirectory
+from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.origin import imported
@@ -39,6 +42,10 @@ from taskgraph.state.pickling import CannotCopy, dumps, loads
 T = TypeVar("T")
 
 _GLOBAL = "the state "
+
+_placeholders: list[Gap] = []
+
+log = logging.getLogger(__name__)
 
 
 class Marker(Protocol):
@@ -123,7 +130,7 @@ def register(
     Raises
     ------
     UsageError
-        `cls` is no such class, or the other arguments do not fit together.
+        `cls` is no such class, the other arguments do not fit together, or `make` is the placeholder ``lambda: ...``.
 
     Examples
     --------
@@ -236,10 +243,15 @@ def scratch(obj: T) -> T:
     return obj
 
 
-def look_at_names() -> None:
-    """Raise `UsageError` if the program has registered a name that its library turns out not to have."""
+def check_registrations() -> None:
+    """Raise `UsageError` for a registered name that its library turns out not to have, and report placeholders."""
     for name in given_names():
         _name_of(name)
+    while _placeholders:
+        if is_for_steps():
+            note_gap(_placeholders.pop(0))
+        else:
+            log.warning("%s", _placeholders.pop(0))
 
 
 def _name_of(cls: object) -> str:
@@ -280,12 +292,30 @@ def _check(call: str, form: str, function: Any, num_arguments: int, *, is_needed
     keyword = form.partition("(")[0]
     if not callable(function):
         raise UsageError(f"{call}: {keyword}={function!r:.60} is no function: give one that is called as {form}")
+    if _is_placeholder(function):
+        _refuse_placeholder(call, keyword)
     try:
         inspect.signature(function).bind(*[None] * num_arguments)
     except TypeError as error:
         raise UsageError(f"{call}: {keyword}= is called as {form}, and does not take that: {error}") from None
     except ValueError:  # a compiled function need not have a signature
         pass
+
+
+def _is_placeholder(function: object) -> bool:
+    """Return whether a function is still the ``lambda: ...`` of a line that a message has offered."""
+    code, blank = getattr(function, "__code__", None), (lambda: ...).__code__
+    return code is not None and code.co_code == blank.co_code and code.co_consts == blank.co_consts
+
+
+def _refuse_placeholder(call: str, keyword: str) -> None:
+    """Keep a pasted ``...`` from passing for a remedy, which only the first failure would show to be none."""
+    why = "still the placeholder `...`"
+    if keyword == "make":
+        raise UsageError(f"{call}: make= is {why}: replace it with the code that returns a new object")
+    if keyword != "protect":  # such a program has always run, and is right if the object has no state
+        remedy = "Replace it with code. If the result does not depend on the object, use scratch=True"
+        _placeholders.append(Gap(f"{keyword}= of {call}", why, remedy))
 
 
 def _call(keyword: str, name: str, function: Callable[..., T], *arguments: object) -> T:

@@ -37,7 +37,6 @@ from taskgraph.state.cached_results import (
 from taskgraph.state.cpython.flow import code_within, rebound_after
 from taskgraph.state.digest import Prints, checksum, fingerprint
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
-from taskgraph.state.gaps import how_to_save
 from taskgraph.state.kind import Hooks, Kind
 from taskgraph.state.kinds import BASE, LOCK, OBJECT, SCRATCH, can_be_pickled, kind_of
 from taskgraph.state.listing import sizes_of
@@ -52,7 +51,8 @@ from taskgraph.state.pickling import (
     kept_alive,
     may_fail_to_load,
 )
-from taskgraph.state.register import look_at_names
+from taskgraph.state.register import check_registrations
+from taskgraph.state.remedies import how_to_save
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.table import with_table
 from taskgraph.state.views import base_of, shift
@@ -158,7 +158,7 @@ class LoopState:
         self, frames: Sequence[types.FrameType], task: object = NO_TASK, outer: LoopState | None = None
     ) -> None:
         load_adapters()
-        look_at_names()
+        check_registrations()
         self._frames, self._task = frames, task
         self._leave_out: tuple[type, ...] = () if task is NO_TASK else (type(task),)
         self._is_deep = False

@@ -1,4 +1,4 @@
-"""Find all objects that keep a state from being saved: the very parts without a pickle, and not their owners."""
+"""Find all objects that keep a state from being saved: the parts without a pickle, or their top objects."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from taskgraph.state.adapter import adapter_of, full_name
 from taskgraph.state.attributes import ATOMS, attributes_of, named
 from taskgraph.state.entries import Entry
 from taskgraph.state.files import is_file, is_for_reading
-from taskgraph.state.gaps import how_to_register
 from taskgraph.state.kinds import DICT, SCRATCH, reduced
 from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import NO_TASK, CannotCopy, StatePickler
+from taskgraph.state.remedies import how_to_mend, top_object, without_swig
 from taskgraph.state.walk import Unkeepable, refuse
 from taskgraph.steps_loop.left_out import without_place
 
@@ -60,24 +60,38 @@ def causes_in(
     has_begun
         Whether steps have run, so that these objects are new.
     """
+
+    def object_at(path: str) -> object:
+        return entries[path].slot.value if path in entries else None
+
     found = dict(_refused(entries.values()))
+    explained = set(found)
+    parts: dict[type, dict[type, str]] = {}
     paths = {id(one.slot.value): path for path, one in reversed(list(entries.items()))}
     for holder, content in contents:
         for value, error in _without_pickle(content, known):
-            if type(value) in found:
+            if type(value) in explained:
                 continue
             path, owner = (paths[id(value)], None) if id(value) in paths else _search(value, holder, entries)
-            if type(value).__name__ == "SwigPyObject" and (proxy := entries.get(path.rpartition(".")[0])):
-                path, value = proxy.slot.path, proxy.slot.value  # the program knows only the proxy
+            path, value = without_swig(path, value, object_at)
             if isinstance(error, CannotCopy):
                 found[type(value)] = Culprit(path, f"an object that cannot be kept: {error}")
+                explained.add(type(value))
                 continue
-            is_copied = owner is not None and not is_of_program(type(owner).__module__)
-            has_no_place = is_copied or (has_begun and without_place({id(value): value}, entries, known) is not None)
-            remedy = how_to_register(type(value), is_made_in_loop=has_begun or is_copied, has_place=not has_no_place)
+            top_path, top = top_object(path, value, object_at)
+            own = parts.setdefault(type(top), {})
+            if type(value) in own:
+                continue
+            own[type(value)] = path
+            is_copied = top is value and owner is not None and not is_of_program(type(owner).__module__)
+            is_new = has_begun and id(top) not in known
+            has_no_place = is_copied or (is_new and without_place({id(top): top}, entries, known) is not None)
+            remedy = how_to_mend(type(top), own, is_made_in_loop=is_new or is_copied, has_place=not has_no_place)
             if has_begun and (adapter := adapter_of(type(value))).is_given and adapter.kind is SCRATCH:
-                remedy = _BEFORE_THE_LOOP  # a handle, such as an open HDF5 file, has no state that save= could return
-            found[type(value)] = Culprit(path, f"an object of class {full_name(type(value))} without a pickle", remedy)
+                # A handle, such as an open HDF5 file, has no state that save= could return.
+                top_path, top, remedy = path, value, _BEFORE_THE_LOOP
+            lack = "without a pickle" if top is value else f"that holds {path}, which has no pickle"
+            found[type(top)] = Culprit(top_path, f"an object of class {full_name(type(top))} {lack}", remedy)
     return list(found.values())
 
 

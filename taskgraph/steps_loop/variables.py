@@ -31,7 +31,7 @@ from taskgraph.state.dry_run import unrestorable_among, views_among
 from taskgraph.state.enclosed import Enclosed
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
 from taskgraph.state.excerpts import Excerpts, excerpts_of
-from taskgraph.state.gaps import Gap, how_to_save, note_gap
+from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.globals import Globals
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.opaque import opaque_among
@@ -39,6 +39,7 @@ from taskgraph.state.origin import is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler
+from taskgraph.state.remedies import how_to_save
 from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
 from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
 from taskgraph.steps_loop.left_out import places_kept, without_place
@@ -254,7 +255,8 @@ class Variables(LoopState):
                     contents.append((path, content_at(path, value, kind)))
         wanted = [one for one in contents if only in (None, one[0])]
         causes = causes_in(wanted, self._places(), self._all_paths(), has_begun=has_begun)
-        if (first := self._refusal) is not None and first.path not in (one.path for one in causes):
+        named = tuple(one.path + end for one in causes for end in ".[")
+        if (first := self._refusal) is not None and not f"{first.path}.".startswith(named):
             causes.insert(0, Culprit.of(first))
         return causes
 
