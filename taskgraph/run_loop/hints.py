@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
+
+from taskgraph.state.within_libraries.search import Scope
 
 Accessors = tuple[Callable[[], object], Callable[[Any], object]]
 """The functions that read and assign an option."""
 
 
 @dataclass
-class Hints:
-    """The hints of all libraries that have been imported.
+class Hints(Scope):
+    """The hints of all libraries that have been imported, including those for the search through libraries.
 
     Attributes
     ----------
@@ -23,9 +24,6 @@ class Hints:
         By a module: returns the path and the object of its options, given the module. A kind may follow them.
     options
         By the name of a function that assigns an option: returns its accessors, given the module and the function.
-    of_process, setters, kept_elsewhere
-        For the search through libraries: packages whose functions it does not read, packages of which it reads only
-        functions with certain names, and variables that it skips.
     pools
         The beginnings of the names of threads that write files for the task that runs.
     loaders
@@ -37,9 +35,6 @@ class Hints:
     for_new_thread: list[Callable[[], Callable[[], object]]] = field(default_factory=list)
     settings: dict[str, Callable[[Any], tuple[Any, ...]]] = field(default_factory=dict)
     options: dict[str, Callable[[Any, Any], Accessors]] = field(default_factory=dict)
-    of_process: set[str] = field(default_factory=set)
-    setters: dict[str, re.Pattern[str]] = field(default_factory=dict)
-    kept_elsewhere: set[str] = field(default_factory=set)
     pools: list[str] = field(default_factory=lambda: ["asyncio"])
     loaders: list[str] = field(default_factory=list)
     with_own_communicators: list[str] = field(default_factory=list)

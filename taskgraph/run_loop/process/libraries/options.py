@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from taskgraph.run_loop.hints import Accessors, hints, option
-from taskgraph.run_loop.process.libraries.variable import Option
+from taskgraph.state.within_libraries.variable import Option
 
 
 def _locale(locale: Any, setter: Any) -> Accessors:
@@ -63,14 +63,3 @@ def known_setters() -> dict[int, tuple[str, Callable[[], Option]]]:
 
 def _option(make: Callable[[Any, Any], Accessors], module: object, setter: object) -> Option:
     return Option(*make(module, setter))
-
-
-def guessed(owner: object, name: str) -> Option | None:
-    """Return the option of a compiled function ``set...``, if there is a ``get...`` that returns a number or text."""
-    if not name.lstrip("_").startswith("set"):
-        return None
-    try:
-        found = Option(getattr(owner, name.replace("set", "get", 1)), getattr(owner, name))
-    except Exception:  # there is none, or it needs arguments
-        return None
-    return found if isinstance(found.first, int | float | str) else None

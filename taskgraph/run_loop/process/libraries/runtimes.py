@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from taskgraph.run_loop.process.libraries.variable import Option
+from taskgraph.state.within_libraries.variable import Option
 
 _LIBC: Any = ctypes.PyDLL(None)
 _LIBC.setstate.restype = _LIBC.seed48.restype = ctypes.c_void_p

@@ -17,13 +17,13 @@ from numpy.typing import NDArray
 from taskgraph.run_loop.hints import hints
 from taskgraph.run_loop.process.libraries.compiled import own_files, pointed_at, symbols_of
 from taskgraph.run_loop.process.libraries.runtimes import generators_of
-from taskgraph.run_loop.process.libraries.variable import KINDS, warn_of_shared
 from taskgraph.run_loop.process.private import MOST_COPIED, PrivateValues
 from taskgraph.state import patches
 from taskgraph.state.kind import Kind
 from taskgraph.state.patches import When
 from taskgraph.state.register import is_registered
 from taskgraph.state.walk import Unkeepable
+from taskgraph.state.within_libraries.variable import KINDS, warn_of_shared
 
 _GUARD = "_ZGV"
 """Begins the name of the flag that tells whether C++ has initialized a static variable."""

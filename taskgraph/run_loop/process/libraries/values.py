@@ -23,9 +23,9 @@ import cloudpickle
 import numpy as np
 
 from taskgraph._native.objects import checksum_of_atoms
-from taskgraph.run_loop.process.libraries.search import Search, SearchResult
+from taskgraph.run_loop.hints import hints
+from taskgraph.run_loop.process.libraries.options import known_setters
 from taskgraph.run_loop.process.libraries.statics import StaticValues
-from taskgraph.run_loop.process.libraries.variable import KINDS, Attribute, warn_of_shared
 from taskgraph.run_loop.process.private import FirstContent, PrivateValues
 from taskgraph.run_loop.process.walks import reach_data
 from taskgraph.state.attributes import is_found_by_name
@@ -33,6 +33,8 @@ from taskgraph.state.constants import note_constants
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, can_be_pickled
 from taskgraph.state.origin import is_of_program
+from taskgraph.state.within_libraries.search import Search, SearchResult
+from taskgraph.state.within_libraries.variable import KINDS, Attribute, warn_of_shared
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
 """The names of flags by which a library sets up its process once."""
@@ -44,7 +46,7 @@ class LibraryValues:
     def __init__(self, private: PrivateValues) -> None:
         self._imported: list[str] = []
         self._private = private
-        self._search = Search(private)
+        self._search = Search(private, hints, known_setters)
         self._homes: dict[str, str] = {}  # the module of each path, unless the program itself assigns it
         self._examined: set[str] = set()
         self._statics = StaticValues(private)  # before the program, because pointers differ between the processes

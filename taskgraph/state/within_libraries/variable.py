@@ -26,34 +26,36 @@ class Attribute:
 
     Attributes
     ----------
+    owner
+        The module, the class or the object.
     first
         Its value when it was found.
     """
 
     def __init__(self, owner: Any, name: str) -> None:
-        self._owner, self._name = owner, name
+        self.owner, self._name = owner, name
         self.first = vars(owner).get(name, MISSING)
 
     def get(self) -> object:
         """Return the value. A module that was imported does not count, nor does a function of taskgraph."""
-        value = vars(self._owner).get(self._name, MISSING)
+        value = vars(self.owner).get(self._name, MISSING)
         is_ours = callable(value) and str(getattr(value, "__module__", "")).startswith(_REPLACEMENTS)
         return self.first if is_ours or is_found_by_name(value) else value
 
     def set(self, value: object) -> None:
         """Assign or delete the variable, without the hooks of its owner."""
-        if isinstance(self._owner, type) and value is MISSING:
-            type.__delattr__(self._owner, self._name)
-        elif isinstance(self._owner, type):
-            type.__setattr__(self._owner, self._name, value)
+        if isinstance(self.owner, type) and value is MISSING:
+            type.__delattr__(self.owner, self._name)
+        elif isinstance(self.owner, type):
+            type.__setattr__(self.owner, self._name, value)
         elif value is MISSING:
-            del vars(self._owner)[self._name]
+            del vars(self.owner)[self._name]
         else:
-            vars(self._owner)[self._name] = value
+            vars(self.owner)[self._name] = value
 
     def seen(self) -> Seen | None:
         """Return what tells quickly whether the variable has changed."""
-        return None if isinstance(self._owner, threading.local | dict) else Seen(self._owner, name=self._name)
+        return None if isinstance(self.owner, threading.local | dict) else Seen(self.owner, name=self._name)
 
 
 class Option:
@@ -73,6 +75,17 @@ class Option:
 
     def seen(self) -> None:
         """Only a call tells whether the variable has changed."""
+
+
+def guessed(owner: object, name: str) -> Option | None:
+    """Return the option of a compiled function ``set...``, if there is a ``get...`` that returns a number or text."""
+    if not name.lstrip("_").startswith("set"):
+        return None
+    try:
+        found = Option(getattr(owner, name.replace("set", "get", 1)), getattr(owner, name))
+    except Exception:  # there is none, or it needs arguments
+        return None
+    return found if isinstance(found.first, int | float | str) else None
 
 
 def _is_equal(one: Any, other: Any) -> bool:

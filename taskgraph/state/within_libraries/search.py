@@ -15,21 +15,20 @@ import re
 import sys
 import threading
 import types
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph.run_loop.hints import hints
-from taskgraph.run_loop.process.libraries.options import guessed, known_setters
-from taskgraph.run_loop.process.libraries.variable import MISSING, AnyAttributes, Attribute, Option
 from taskgraph.state.attributes import ATOMS, attributes_of, dict_of, slots_of
 from taskgraph.state.cpython.use import Use, use_of
 from taskgraph.state.kinds import is_data
 from taskgraph.state.origin import is_of_program
+from taskgraph.state.within_libraries.variable import MISSING, AnyAttributes, Attribute, Option, guessed
 
 MOST_FUNCTIONS = 300
 """So many functions of each library are read, first those that are nearest to the program."""
@@ -73,8 +72,62 @@ _CALLED_BY_PYTHON = frozenset(
 )  # fmt: skip
 _FEW = 32
 """A container with so many items is no table of constants. A function may change it through another one."""
+_MOST_CALLS = 4
+"""A chain of calls from one object to the next is followed this far."""
 _IMMUTABLE = 1 << 8
 """The flag of a compiled class to which nobody can assign."""
+
+
+Setters = Mapping[int, tuple[str, Callable[[], Option]]]
+"""The functions that assign options, by id: the name of each, and what makes its option."""
+
+
+@dataclass
+class Scope:
+    """How far a search goes into each package.
+
+    Attributes
+    ----------
+    of_process, setters, kept_elsewhere
+        Packages whose functions it does not read, packages of which it reads only functions with certain names, and
+        variables that it skips.
+    only
+        The one package whose functions it reads. None: all others.
+    """
+
+    of_process: set[str] = field(default_factory=set)
+    setters: dict[str, re.Pattern[str]] = field(default_factory=dict)
+    kept_elsewhere: set[str] = field(default_factory=set)
+    only: str | None = None
+
+    def is_array(self, value: object) -> bool:
+        """Return whether a value is an array or a tensor."""
+        return package_of(type(value).__module__) in ("numpy", *self.setters) and is_data(value)
+
+    def is_closed(self, package: str) -> bool:
+        """Return whether the search reads no functions of a package, or only its setters."""
+        if self.only not in (None, package) and not is_of_program(package):
+            return True
+        return any(package in some for some in (_OF_PROCESS, _SETTERS, self.of_process, self.setters))
+
+    def is_kept_elsewhere(self, path: str) -> bool:
+        """Return whether the search skips a variable."""
+        return path in _KEPT_ELSEWHERE or path in self.kept_elsewhere
+
+    def is_read_whole(self, module: str) -> bool:
+        """Return whether the search may read any function of a module."""
+        return not (self.is_closed(package_of(module)) or is_of_program(module))
+
+    def is_read(self, function: types.FunctionType, caller: str | None) -> bool:
+        """Return whether the search goes on in a function, given the module that calls it or None for the program.
+
+        The function of a decorator counts as the one that it wraps.
+        """
+        module = function.__module__
+        setters = _SETTERS.get(package_of(module)) or self.setters.get(package_of(module))
+        if setters is None or self.only is not None:
+            return self.is_read_whole(module)
+        return caller == module or (caller is None and bool(setters.match(function.__name__)))
 
 
 class SearchResult(NamedTuple):
@@ -104,17 +157,24 @@ class Search:
     Parameters
     ----------
     known
-        The objects of which each task has its own content already.
+        The objects that are saved already.
+    setters
+        Returns the setters of options that have been imported. None: options are not searched, since reading one calls
+        the library.
 
     Attributes
     ----------
     seeds
         The compiled functions that the program may call to seed a generator, whose state cannot be found.
+    codes
+        The functions of libraries that it has read.
     """
 
-    def __init__(self, known: Container[object]) -> None:
+    def __init__(self, known: Container[object], scope: Scope, setters: Callable[[], Setters] | None = None) -> None:
         self.seeds: set[str] = set()
-        self._known = known
+        self.codes: set[types.CodeType] = set()
+        self._known, self._scope = known, scope
+        self._has_options, self._known_setters = setters is not None, setters or dict
         self._program = use_of((lambda: None).__code__)  # all its functions together
         self._importers: list[Use] = []
         self._todo: collections.deque[tuple[types.FunctionType, str, object]] = collections.deque()
@@ -122,7 +182,7 @@ class Search:
         self._attributes: dict[tuple[int, str], Attribute] = {}
         self._read = collections.Counter[str]()
         self._found: list[SearchResult] = []
-        self._setters = known_setters()
+        self._setters = self._known_setters()
 
     def from_program(
         self, functions: Mapping[types.CodeType, Mapping[str, Any]], objects: Mapping[str, object]
@@ -145,13 +205,27 @@ class Search:
 
     def from_import(self, name: str) -> list[SearchResult]:
         """Return what the program uses of a module that has just been imported."""
-        self._setters = known_setters()
+        self._setters = self._known_setters()
         uses = [use for use in self._importers if any(f"{one}.".startswith(f"{name}.") for one in use.imports)]
         package, _, last = name.rpartition(".")
         if uses or (last in self._program.names and ("named", package) in self._seen):
             for use in (*uses, self._program):
                 self._visit(name, sys.modules.get(name), _Reader(use, None))
         return self._finish()
+
+    def from_methods(self, classes: Collection[type]) -> list[SearchResult]:
+        """Return what the functions that were read so far lead to, if they call methods of objects of some classes."""
+        found: list[SearchResult] = []
+        for _ in range(_MOST_CALLS):
+            num_read = len(self.codes)
+            names = self._program.names.union(*(use_of(code).names for code in self.codes))
+            calls = use_of((lambda: None).__code__)._replace(names=names)
+            for cls in classes:
+                self._visit(_path_of(cls), cls, _Reader(calls, cls.__module__))
+            found += self._finish()
+            if len(self.codes) == num_read:
+                break
+        return found
 
     def _finish(self) -> list[SearchResult]:
         while self._todo:
@@ -185,6 +259,7 @@ class Search:
         self._read[package_of(module)] += 1
         if self._read[package_of(module)] > MOST_FUNCTIONS or module not in sys.modules:
             return
+        self.codes.add(function.__code__)
         reader = _Reader(use_of(function.__code__), module)
         if "globals" in reader.use.names and reader.use.changes_items:
             self._add_any(module, sys.modules[module], reader)
@@ -205,7 +280,7 @@ class Search:
         """Look at an object that some code uses."""
         cls = type(value)
         is_namespace = issubclass(cls, types.ModuleType | type)
-        if (issubclass(cls, ATOMS) and not is_namespace) or _is_kept_elsewhere(path):
+        if (issubclass(cls, ATOMS) and not is_namespace) or self._scope.is_kept_elsewhere(path):
             return
         if not self._is_new((id(value), reader), value):
             return
@@ -214,7 +289,7 @@ class Search:
             self._add_option(f"the option of {name}", make, None)
         elif issubclass(cls, _CHANGED_BY_USE):
             self._add(path, value, reader)
-        elif issubclass(cls, _CONTAINERS) or _is_array(value):
+        elif issubclass(cls, _CONTAINERS) or self._scope.is_array(value):
             is_small = cls in (dict, list) and len(value) <= _FEW
             if reader.module is None or reader.use.changes_items or is_small:
                 self._add(path, value, reader)
@@ -230,7 +305,8 @@ class Search:
         """Read a function later, or those behind a method or a property."""
         cls = type(value)
         if cls is types.FunctionType:
-            if _is_read(value, reader) and self._is_new(("call", id(value), id(owner)), (value, owner)):
+            is_read = self._scope.is_read(value, reader.module)
+            if is_read and self._is_new(("call", id(value), id(owner)), (value, owner)):
                 self._todo.append((value, path, owner))
         elif cls is types.MethodType:
             self._call(value.__func__, f"{path}.__self__", value.__self__, reader)
@@ -244,7 +320,7 @@ class Search:
         """Look at those attributes of a module, a class or an object whose names some code uses."""
         is_module, is_class = issubclass(type(owner), types.ModuleType), issubclass(type(owner), type)
         package = package_of(path if is_module or is_class else type(owner).__module__)
-        is_closed = _is_closed(package)
+        is_closed = self._scope.is_closed(package)
         if package == "taskgraph" or (is_closed and (is_module or is_class) and not _is_within(reader, package)):
             for name in sorted(reader.use.names & vars(owner).keys()) if is_module else ():
                 if id(vars(owner)[name]) in self._setters:
@@ -278,10 +354,11 @@ class Search:
         is_shared = is_module or is_class or cls is types.FunctionType  # so it is not `self`
         may_be_new = is_module if use is self._program else reader.module is None or not is_shared
         for name in sorted(use.assigned_elsewhere if is_shared and use is not self._program else use.assigned):
-            field = next((vars(one)[name] for one in cls.__mro__ if name in vars(one)), None)
+            member = next((vars(one)[name] for one in cls.__mro__ if name in vars(one)), None)
             exists = any(name in attributes for _, attributes in _namespaces(owner))
-            if hasattr(type(field), "__set__") and not is_class:
-                is_read = type(field) is property and (reader.module is not None or _is_read_whole(cls.__module__))
+            if hasattr(type(member), "__set__") and not is_class:
+                is_searched = reader.module is not None or self._scope.is_read_whole(cls.__module__)
+                is_read = type(member) is property and is_searched
                 if not is_read and package_of(cls.__module__) not in ("builtins", "mpi4py"):
                     make = partial(Option, partial(getattr, owner, name), partial(setattr, owner, name))
                     self._add_option(f"{path}.{name}", make, reader.module)
@@ -289,7 +366,7 @@ class Search:
                 self._add_attribute(path, owner, name, reader)
         if use.assigns_by_text and reader.module is None and (is_module or is_class):
             self._add_any(path, owner, reader)
-        elif use.assigns_by_text and not is_shared and _is_read_whole(cls.__module__):
+        elif use.assigns_by_text and not is_shared and self._scope.is_read_whole(cls.__module__):
             self._add(path, owner, reader)
 
     def _add_any(self, path: str, owner: object, reader: _Reader) -> None:
@@ -297,13 +374,13 @@ class Search:
             self._found.append(SearchResult(f"{path}.", AnyAttributes(owner), reader.module))
 
     def _add_attribute(self, path: str, owner: object, name: str, reader: _Reader) -> None:
-        is_left_out = _is_kept_elsewhere(f"{path}.{name}") or (reader.module and NO_STATE.search(name))
+        is_left_out = self._scope.is_kept_elsewhere(f"{path}.{name}") or (reader.module and NO_STATE.search(name))
         if (id(owner), name) not in self._attributes and not is_left_out:
             self._attributes[id(owner), name] = Attribute(owner, name)
             self._found.append(SearchResult(f"{path}.{name}", self._attributes[id(owner), name], reader.module))
 
     def _add_option(self, path: str, make: Callable[[], Option | None], module: str | None) -> None:
-        if self._is_new(path):
+        if self._has_options and self._is_new(path):
             with suppress(AttributeError):  # this version of the library does not have it
                 if option := make():
                     self._found.append(SearchResult(path, option, module))
@@ -328,23 +405,6 @@ def package_of(module: object) -> str:
     return str(module).partition(".")[0]
 
 
-def _is_array(value: object) -> bool:
-    return package_of(type(value).__module__) in ("numpy", *hints.setters) and is_data(value)
-
-
-def _is_closed(package: str) -> bool:
-    """Return whether the search reads no functions of a package, or only its setters."""
-    return any(package in some for some in (_OF_PROCESS, _SETTERS, hints.of_process, hints.setters))
-
-
-def _is_kept_elsewhere(path: str) -> bool:
-    return path in _KEPT_ELSEWHERE or path in hints.kept_elsewhere
-
-
-def _is_read_whole(module: str) -> bool:
-    return not (_is_closed(package_of(module)) or is_of_program(module))
-
-
 def _is_compiled(value: object) -> bool:
     """Return whether a value is a compiled function, and no method of an object."""
     return isinstance(value, types.BuiltinFunctionType) and isinstance(value.__self__, types.ModuleType | None)
@@ -353,16 +413,6 @@ def _is_compiled(value: object) -> bool:
 def _is_within(reader: _Reader, package: str) -> bool:
     """Return whether code belongs to the program, or to a package."""
     return reader.module is None or package_of(reader.module) == package
-
-
-def _is_read(function: types.FunctionType, caller: _Reader) -> bool:
-    """Return whether the search goes on in a function. That of a decorator counts as the one that it wraps."""
-    module = function.__module__
-    setters = _SETTERS.get(package_of(module)) or hints.setters.get(package_of(module))
-    if setters is None:
-        return _is_read_whole(module)
-    is_setter = caller.module is None and setters.match(function.__name__)
-    return caller.module == module or bool(is_setter)
 
 
 def _path_of(owner: Any) -> str:
