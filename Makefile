@@ -130,7 +130,7 @@ outputs-test: build $(VENV)/.extra-test
 
 trainers-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*' \
-	    'pytorch-ignite==0.5.*' 'stable_baselines3==2.9.*' skorch
+	    'pytorch-ignite==0.5.*' 'stable_baselines3==2.9.*' 'skorch==1.4.*'
 	python -m pytest tests/libraries -k 'trainer or transformers or lightning or keras or ignite or baselines or skorch'
 
 science-test: build $(VENV)/.extra-test
@@ -151,7 +151,7 @@ lammps-test: build
 	buildsystem/test-with-conda.sh $(VENV)/lammps tests/libraries python=3.11 openmpi 'lammps=2025.07.*=cpu*openmpi*'
 
 meep-test: build
-	buildsystem/test-with-conda.sh $(VENV)/meep 'tests/libraries -k meep' python=3.11 mpich 'pymeep=1.34.*=mpi_mpich*'
+	buildsystem/test-with-conda.sh $(VENV)/meep 'tests/libraries -k meep' python=3.11 mpich 'pymeep=1.32.*=mpi_mpich*'
 
 gpu-test: build $(VENV)/.torch
 	@python tests/devices/find_gpus.py

@@ -19,7 +19,7 @@ from taskgraph.checkpoints.file import memory_of
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.dry_run import unrestorable_among, views_among
+from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
@@ -140,7 +140,7 @@ class ProtectedObjects(SavedObjects):
         """Yield what a restore would not bring back, as far as can be told before the first epoch."""
         yield from opaque_among(self._state.found)
         entries = self._state.entries(digests=False).values()
-        yield from unrestorable_among(entries)
+        yield from DryRun({id(value): path for path, (value, _) in self._state.found.items()}).before_steps(entries)
         yield from views_among(entries)
 
     @property

@@ -189,13 +189,20 @@ NO_STEP = "the start of its loop"
 """What a `Locate` returns for a boundary before which no step was made."""
 
 
+class Unrestorable(str):
+    """What a `Locate` returns if a trial has shown that the state at a boundary cannot be restored."""
+
+
 def _saved(checkpoint: Name, locate: Locate) -> str:
     if (where := locate(checkpoint.boundary)) == NO_STEP:
         return f"no step is saved, and the next run of this name begins at {where}"
+    if isinstance(where, Unrestorable):
+        return f"the checkpoint at {where} is written, but the job is NOT PROTECTED, and a resume from it may fail"
     return f"the checkpoint is complete, and the next run of this name resumes from it, at {where}"
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:
     """Say what a job has saved that ends because of an error."""
-    work = "" if locate(checkpoint.boundary) == NO_STEP else "the work so far is saved: "
+    where = locate(checkpoint.boundary)
+    work = "" if where == NO_STEP or isinstance(where, Unrestorable) else "the work so far is saved: "
     return f"{work}{_saved(checkpoint, locate)}; resume='never' starts afresh"

@@ -217,6 +217,8 @@ class Libraries:
 
     Attributes
     ----------
+    adapted
+        The packages whose adapters have been loaded.
     globals, on_global
         What `taskgraph.register_global` was given, by path, and what a job wants to be called after each.
     generators, holdings
@@ -249,6 +251,7 @@ class Libraries:
         Return whether this process computes on devices, which ranks cannot share.
     """
 
+    adapted: set[str] = field(default_factory=set)
     globals: dict[str, Any] = field(default_factory=dict)
     on_global: list[Callable[[], None]] = field(default_factory=list)
     generators: dict[str, Generators] = field(default_factory=dict)
@@ -492,6 +495,7 @@ def load_adapters() -> None:
 
 def _load(library: str, adapter: str) -> None:
     _loading.append(adapter)
+    libraries.adapted.add(library.partition(".")[0])
     try:
         with own_work():
             if callable(found := resolve_name(adapter if ":" in adapter else f"{adapter}:")):

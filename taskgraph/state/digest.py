@@ -59,7 +59,10 @@ def fingerprint(
     """
     atoms = {path: value for path, value in roots.items() if issubclass(type(value), ATOMS)}
     found = {path: checksum(value) for path, value in atoms.items()}
-    objects = reach_outside(roots, leave_out, known=known) if shared else walk(roots, _WITHOUT_CACHES, leave_out)
+    if shared:
+        objects = reach_outside(roots, leave_out, known=known)
+    else:
+        objects = walk(roots, _WITHOUT_CACHES, leave_out, known=known)
     for path, value, kind in objects:
         if kind is SCRATCH or path.endswith(BASE) or (not shared and adapter_of(type(value)).is_whole):
             continue

@@ -1,51 +1,242 @@
-"""Try on copies whether the objects of libraries can be restored, so that a failure is not the first to tell."""
+"""Try on copies whether the objects of libraries can be restored, so that a failure is not the first to tell.
+
+A resume refuses an object whose pickle does not load, and one whose copy has other checksums than the original. Both
+depend on the class and on what steps have put into the object. So one object of each class is tried before the first
+step, after steps have run, and from then on as often as the budget allows.
+"""
 
 from __future__ import annotations
 
+import gc
 import mmap
 import pickle
-import warnings
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+import time
+import types
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.state import random_state
+from taskgraph._native.objects import PerType
+from taskgraph.garbage import without_collections
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import attributes_of, builtin_type
+from taskgraph.state.budget import BUDGET, SHARE
+from taskgraph.state.digest import Prints, differing, fingerprint
 from taskgraph.state.entries import Entry
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import reduced
-from taskgraph.state.origin import own_work
-from taskgraph.state.packed import Packed
-from taskgraph.state.pickling import pack, unpack_copy
+from taskgraph.state.isolation import Untried
+from taskgraph.state.kinds import REDUCED, reduced
+from taskgraph.state.origin import is_of_program, is_standard, own_work
+from taskgraph.state.pickling import takes_part_in_loading
 from taskgraph.state.remedies import how_to_save
+from taskgraph.state.trial_copies import SMALL, TrialPickle, is_plain, made_anew, trial
+from taskgraph.state.walk import Among
 
 MOST_BYTES = 64 << 20
-"""A larger object is not copied."""
+"""A larger object is not searched for views."""
 
 _MOST_TRIALS = 8
 
-_tried: set[type] = set()
+
+class _History:
+    """What this process has tried, in all its loops.
+
+    Attributes
+    ----------
+    at_start, after_steps
+        The classes that were tried before a first step, and later. The second has whether the object was an old one.
+    seen
+        The classes that a state had when all its objects were tried after steps.
+    refused
+        The classes that have failed.
+    due_at
+        From when on it pays to try all classes again.
+    """
+
+    def __init__(self) -> None:
+        self.at_start: set[type] = set()
+        self.after_steps: set[tuple[type, bool]] = set()
+        self.seen: set[tuple[type, bool]] = set()
+        self.refused: set[type] = set()
+        self.due_at = 0.0
 
 
-def unrestorable_among(entries: Iterable[Entry]) -> Iterator[Gap]:
-    """Yield a gap for each class whose own pickle cannot be loaded. One object of each class is tried, once."""
-    for entry in entries:
-        cls = type(entry.slot.value)
-        if not entry.is_opaque or cls in _tried:
-            continue
-        if builtin_type(cls) is object and not attributes_of(entry.slot.value):  # a constant, which is never restored
-            continue
-        _tried.add(cls)
-        # The end of a copy might free what belongs to both.
-        if not hasattr(cls, "__del__") and adapter_of(cls) == Adapter() and (error := _error_of(entry)):
-            why = (
-                f"an object of class {full_name(cls)} that its pickle does not restore: {type(error).__name__}: {error}"
-            )
-            yield Gap(entry.slot.path, why.rstrip("."), how_to_save(cls))
+_history = _History()
+
+
+class DryRun:
+    """The trials of one state.
+
+    Parameters
+    ----------
+    paths
+        The objects that are restored in place, by id.
+    """
+
+    def __init__(self, paths: Mapping[int, str]) -> None:
+        self._paths = paths
+        self._at_start: dict[type, tuple[int, Prints, TrialPickle | None]] = {}
+
+    def before_steps(self, entries: Iterable[Entry]) -> Iterator[Gap]:
+        """Yield a gap for each class whose own pickle cannot be loaded."""
+        for entry in entries:
+            value, cls = entry.slot.value, type(entry.slot.value)
+            if not (entry.is_opaque and _has_own_pickle(cls)) or _is_constant(value):
+                continue
+            if entry.kind is REDUCED and cls not in self._at_start and BUDGET.has_time():
+                with BUDGET.spending():
+                    self._at_start[cls] = id(value), _prints_of(value), _small_pickle(value)
+            if cls not in _history.at_start:
+                _history.at_start.add(cls)
+                yield from self._try(entry, has_steps=False)
+
+    def after_steps(self, pickled: Iterable[type], entries: Callable[[], Iterable[Entry]]) -> Iterator[Gap]:
+        """Yield a gap for each class that a resume would refuse now, given the classes within the newest snapshot."""
+        cases = {(cls, True) for cls in self._at_start} | {(cls, False) for cls in pickled if _is_of_library(cls)}
+        is_due = time.monotonic() >= _history.due_at
+        if not (cases and (is_due or cases - _history.seen) and BUDGET.has_time()):
+            return
+        began = time.thread_time()
+        with BUDGET.spending():
+            chosen = self._one_of_each_class(entries())
+        # New cases come first, so that a short budget does not go to the same ones each time.
+        for case in sorted(chosen, key=lambda case: case in _history.after_steps):
+            if not BUDGET.has_time():
+                return
+            if is_due or case not in _history.after_steps:
+                _history.after_steps.add(case)
+                yield from self._try(chosen[case], has_steps=True)
+        _history.seen |= cases
+        if is_due:
+            _history.due_at = time.monotonic() + (time.thread_time() - began) / SHARE
+
+    def _one_of_each_class(self, entries: Iterable[Entry]) -> dict[tuple[type, bool], Entry]:
+        """Return the nearest old object and the nearest new one of each class whose code a resume would run."""
+        chosen: dict[tuple[type, bool], Entry] = {}
+        for entry in entries:
+            value, is_old = entry.slot.value, id(entry.slot.value) in self._paths
+            if _is_of_library(type(value)) and (entry.kind is REDUCED or not is_old) and not _is_constant(value):
+                chosen.setdefault((type(value), is_old), entry)
+        return chosen
+
+    def _try(self, entry: Entry, *, has_steps: bool) -> Iterator[Gap]:
+        value, cls, why = entry.slot.value, type(entry.slot.value), None
+        if cls in _history.refused:
+            return
+        is_in_place = entry.kind is REDUCED and (id(value) in self._paths or not has_steps)
+        with BUDGET.spending(), without_collections():
+            try:
+                if not (self._is_restored(value, has_steps) if is_in_place else self._is_copied(value, has_steps)):
+                    why = "whose pickle gives an inexact copy, so a resume would fail"
+            except _LoadError as error:
+                why = f"that its pickle does not restore: {error}".rstrip(".")
+            except (Untried, Exception):  # only an error of what a resume does too says something about a resume
+                pass
+            gc.collect(0)  # copies that refer to each other end before the next object is tried
+        if why is not None:
+            _history.refused.add(cls)
+            remedy = how_to_save(cls, is_made_in_loop=has_steps and not is_in_place)
+            yield Gap(entry.slot.path, f"an object of class {full_name(cls)} {why}", remedy, stops_resume=True)
+
+    def _is_copied(self, value: object, compares: bool) -> bool:
+        """Return whether an object that a resume replaces by a copy has the same checksums afterwards."""
+        pickled = TrialPickle(value, self._paths)
+        others = TrialPickle(pickled.referred, None)
+        with trial(pickled, others):
+            stand_ins = others.load()
+            with _as_in_a_resume():
+                copy = pickled.load(stand_ins)
+            return not (compares and differing(_prints_of(value, pickled.referred), _prints_of(copy, stand_ins)))
+
+    def _is_restored(self, value: Any, compares: bool) -> bool:
+        """Return whether ``__setstate__`` gives the state of an object to one like that which the loop began with."""
+        make, arguments, content, *_ = reduced(value)
+        pickled, now = TrialPickle(content, self._paths), _prints_of(value)
+        others = TrialPickle(pickled.referred, None)
+        number, first, start = self._at_start.get(type(value), (0, now, None))
+        if number != id(value):
+            first, start = now, None
+        target = start or _plain_pickle(value) or TrialPickle(arguments, None)
+        with trial(pickled, others, target):
+            stand_ins, restored = others.load(), target.load()
+            with _as_in_a_resume():
+                content = pickled.load(stand_ins)
+            if type(restored) is tuple:
+                restored = _blank(value, make, restored)
+            # A resume calls `__setstate__` only if the state has changed. Before the first step, assume that it will.
+            if compares and start is None and now == first:
+                return True
+            with _as_in_a_resume():
+                if compares and start is not None:
+                    REDUCED.fill(restored, content)
+                else:
+                    restored.__setstate__(content)
+            return not (compares and differing(now, _prints_of(restored)))
+
+
+class _LoadError(Exception):
+    """A library has raised an exception that would end a resume."""
+
+
+@contextmanager
+def _as_in_a_resume() -> Iterator[None]:
+    try:
+        yield
+    except MemoryError:
+        raise
+    except Exception as error:
+        raise _LoadError(f"{type(error).__name__}: {error}") from None
+
+
+@PerType
+def _has_own_pickle(cls: type) -> bool:
+    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
+    return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
+
+
+@PerType
+def _is_of_library(cls: type) -> bool:
+    """Return whether a library's code decides what the copies of a class contain. Snapshots try that of the program."""
+    says_how = takes_part_in_loading(cls) or isinstance(cls.__getstate__, types.FunctionType)
+    is_compiled = not is_standard(builtin_type(cls))
+    is_foreign = not (is_of_program(cls.__module__) or str(cls.__module__).startswith("taskgraph."))
+    return (says_how or is_compiled) and is_foreign and _has_own_pickle(cls) and not issubclass(cls, type)
+
+
+def _is_constant(value: object) -> bool:
+    return builtin_type(type(value)) is object and not attributes_of(value)
+
+
+def _prints_of(value: object, others: Mapping[str, object] | None = None) -> Prints:
+    """Return the checksums that a resume compares, without those of some other objects."""
+    try:
+        return fingerprint({"": value}, (), {}, known=Among({id(one) for one in (others or {}).values()}))
+    except Exception as error:  # a resume would fail too if this is a copy, and a snapshot if it is the original
+        return {f"{type(error).__name__}": 0}
+
+
+def _plain_pickle(value: object) -> TrialPickle | None:
+    """Return the pickle of a stand-in for an object, if its attributes can make one."""
+    with suppress(Untried):
+        return TrialPickle(value, None) if is_plain(type(value)) else None
+    return None
+
+
+def _small_pickle(value: object) -> TrialPickle | None:
+    """Do the same for a pickle that is kept for later, and so must not keep much memory alive."""
+    pickled = _plain_pickle(value)
+    return pickled.frozen() if pickled is not None and pickled.nbytes <= SMALL else None
+
+
+def _blank(value: object, make: Callable[..., object], arguments: tuple[object, ...]) -> Any:
+    """Return another object of the same class that waits for its state."""
+    blank = made_anew(make, arguments)
+    if blank is value:
+        raise Untried
+    return blank if type(blank) is type(value) else builtin_type(type(value)).__new__(type(value))
 
 
 def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
@@ -79,29 +270,3 @@ def _pickle_if_changed(value: object, array: NDArray[Any]) -> bytes:
         return pickle.dumps(value)
     finally:
         first[0] ^= 1
-
-
-def _error_of(entry: Entry) -> Exception | None:
-    """Return what is raised when a copy of an object, or of its state, is restored as it would be after a failure."""
-    value, kind, before = entry.slot.value, entry.kind, random_state.take()
-    with own_work(), warnings.catch_warnings(action="ignore"):
-        packed = Packed()
-        with suppress(Exception):  # the snapshot may still refer to what cannot be pickled, by its path
-            packed = pack(value if kind is None else kind.content(value))
-        try:
-            if 0 < packed.nbytes <= MOST_BYTES:
-                copy = unpack_copy(packed)
-                if kind is not None and (blank := _blank(value)) is not value:  # else it is a singleton
-                    blank.__setstate__(copy)
-        except Exception as error:
-            return error
-        finally:
-            random_state.restore(before)
-    return None
-
-
-def _blank(value: object) -> Any:
-    """Return another object of the same class that waits for its state."""
-    make, arguments, *_ = reduced(value)
-    blank = make(*arguments)
-    return blank if type(blank) is type(value) else builtin_type(type(value)).__new__(type(value))

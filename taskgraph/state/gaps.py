@@ -18,12 +18,15 @@ class Gap(NamedTuple):
         What the user can do, with a line to paste if there is one.
     is_lossy
         Whether a resume gives a wrong result. If not, it only loses work.
+    stops_resume
+        Whether a resume would end with an error, and not only lack something.
     """
 
     subject: str
     why: str
     remedy: str
     is_lossy: bool = True
+    stops_resume: bool = False
 
     def __str__(self) -> str:
         return f"{self.subject} is {self.why}. {self.remedy}"

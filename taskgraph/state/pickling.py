@@ -482,14 +482,18 @@ def may_fail_to_load(cls: type) -> bool:
 
     An object with `__del__` does not count. A copy of it, made to find out, might delete what belongs to both.
     """
+    return takes_part_in_loading(cls) and is_of_program(cls.__module__) and not hasattr(cls, "__del__")
+
+
+def takes_part_in_loading(cls: type) -> bool:
+    """Return whether pickle calls methods of a class, written in Python, to make one of its objects again."""
     names = [
         "__new__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__setstate__", "__setitem__",
         "__hash__", "__getattr__", "append", "extend",
     ]  # fmt: skip
     if issubclass(cls, dict | set | collections.deque):  # they are made without arguments
         names.append("__init__")
-    says_how = any(isinstance(getattr(cls, name, None), types.FunctionType) for name in names)
-    return says_how and is_of_program(cls.__module__) and not hasattr(cls, "__del__")
+    return any(isinstance(getattr(cls, name, None), types.FunctionType) for name in names)
 
 
 def kept_alive(state: object, paths: Mapping[int, str], task: object, is_deep: bool) -> set[int]:

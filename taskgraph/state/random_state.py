@@ -297,6 +297,8 @@ class _SeedSequence(Kind):
         exchange(value, np.random.SeedSequence(**start, n_children_spawned=content))
 
 
+GENERATOR_TYPES = random.Random, np.random.RandomState, np.random.Generator
+
 PYTHON_GENERATOR, STATEFUL_GENERATOR, GENERATOR, SEED_SEQUENCE = (
     _PythonGenerator(),
     _RandomState(),

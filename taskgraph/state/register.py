@@ -381,6 +381,7 @@ class Global:
     restore: Callable[[Any], object]
 
     def __init__(self, name: str) -> None:
+        self.name = name
         self.kind = _Registered(name, lambda one: one.save(), lambda one, state: one.restore(state))
 
 

@@ -6,6 +6,7 @@ import ctypes
 import re
 from collections.abc import Callable
 
+from taskgraph._native.objects import PerType
 from taskgraph.state.adapter import full_name
 from taskgraph.state.origin import is_of_program, is_standard
 
@@ -44,10 +45,11 @@ def top_object(path: str, part: object, object_at: Callable[[str], object]) -> t
     return next((one for one in owners if packages & packages_of(type(one[1]))), (path, part))
 
 
-def packages_of(cls: type) -> set[str]:
+@PerType
+def packages_of(cls: type) -> frozenset[str]:
     """Return the installed packages that define a class and its bases."""
     bases = (base for base in cls.__mro__ if not (is_standard(base) or is_of_program(base.__module__)))
-    return {str(base.__module__).partition(".")[0] for base in bases}
+    return frozenset(str(base.__module__).partition(".")[0] for base in bases)
 
 
 def how_to_save(cls: type, *, is_made_in_loop: bool = False) -> str:

@@ -163,6 +163,7 @@ class LoopState:
         self._leave_out: tuple[type, ...] = () if task is NO_TASK else (type(task),)
         self._is_deep = False
         self._loaded: set[type] = set()
+        self._pickled: set[type] = set()  # the classes within the snapshots so far
         self._weak: list[weakref.ref[Any]] = []
         self._tried: dict[int, tuple[object, bool]] = {}  # keeps the results alive, so that no id is used twice
         variables = self._variables()
@@ -410,6 +411,7 @@ class LoopState:
             self._is_deep = True
             return self._dump(value)
         self._weak += pickler.weak
+        self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
         own = set(filter(may_fail_to_load, pickler.types))
         if own - self._loaded:

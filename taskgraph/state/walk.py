@@ -103,6 +103,10 @@ class RefusedPart(Unkeepable):
         super().__init__(path, f"{why}. {TEACH_HOLDER}")
 
 
+class MadeWithId(RefusedPart):
+    """A value contains the `id` of an object of the state."""
+
+
 class SharedByTasks(Unkeepable):
     """The loop has changed an object that the tasks of a process share. The result is wrong even without a failure."""
 
@@ -341,7 +345,7 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
             numbers[number], "the address of an array, which changes after a failure: get it in each step"
         )
     for number in numbers.keys() & seen.keys():
-        raise RefusedPart(
+        raise MadeWithId(
             numbers[number],
             "made with the id() of an object, which changes after a failure: use the object, or give it a number. If "
             "a library does this, make its objects within each step",

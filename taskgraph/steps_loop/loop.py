@@ -424,7 +424,7 @@ class Loop:
         """Return the mark of this loop as it is now. Its arrays are those of the program."""
         with self._refusals():
             state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
-        for gap in self._state.unsaved_changes():
+        for gap in self._state.unsaved_changes(has_steps=self.count.step > 0):
             note_gap(gap)
         return self._mark(state, is_over=is_over)
 

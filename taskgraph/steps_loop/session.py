@@ -31,6 +31,7 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import LocalView, NextStep, StepsAction
 from taskgraph.protocol.steps_member import AT_THE_END, StepsMember, StepsOptions
+from taskgraph.protocol.stopping import Unrestorable
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.divergence import Circumstances
@@ -161,7 +162,7 @@ class Session:
             resumes=None if provenance is None else provenance.compare,
             joined=self._join,
             with_checkpoints=self._use,
-            locate=self.progress.locate,
+            locate=self._locate,
             steps_at=self.progress.steps_at,
             watched=self.watched,
         )
@@ -550,6 +551,10 @@ class Session:
         self._checkpoints = checkpoints
         checkpoints.amend_stops(self._amend_stop)
         checkpoints.before_each(self.files.sync)
+
+    def _locate(self, boundary: Epoch) -> str | None:
+        where = self.progress.locate(boundary)
+        return Unrestorable(where) if where and any(gap.stops_resume for gap in self.verdict.gaps.values()) else where
 
     def _amend_stop(self, ending: Ending, boundary: Epoch) -> Ending:
         return self.member.amend_stop(ending, boundary, next(iter(self.verdict.brief()), None))

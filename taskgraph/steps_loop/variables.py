@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import io
 import random
+import sys
 import types
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -27,7 +28,7 @@ from taskgraph.state.covered import cover
 from taskgraph.state.cpython.flow import code_within, live_after, set_by_next_step
 from taskgraph.state.cpython.names import names_used
 from taskgraph.state.directories import InSharedDirectory
-from taskgraph.state.dry_run import unrestorable_among, views_among
+from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.enclosed import Enclosed
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
 from taskgraph.state.excerpts import Excerpts, excerpts_of
@@ -35,14 +36,16 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.globals import Globals
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.opaque import opaque_among
-from taskgraph.state.origin import is_of_program
+from taskgraph.state.origin import is_of_library, is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
 from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
+from taskgraph.steps_loop.id_tables import IdTables
 from taskgraph.steps_loop.left_out import places_kept, without_place
+from taskgraph.steps_loop.library_variables import LibraryVariables
 from taskgraph.steps_loop.refusals import Culprit, causes_in
 
 _PLAIN = (
@@ -63,6 +66,12 @@ _PLAIN = (
 _ITEMS = "the items of the loop"
 _MOST_LATE = 64 << 20
 """What no variable leads to is saved only up to so many bytes."""
+
+_left_over: dict[str, int] = {}
+"""The variables of modules that a loop has assigned and its latest state lacks, by path, each with its value's id.
+
+A resumed program skips the steps that have assigned them. So a later loop cannot count on finding their objects again.
+"""
 
 
 class Variables(LoopState):
@@ -110,6 +119,7 @@ class Variables(LoopState):
         self._optional = {path: one.items for path, one in given if isinstance(one, IfPossible)}
         self._watched = [one for _, one in given if isinstance(one, Unsaved)]
         self._late |= self._optional
+        self._tables = IdTables()
         load_adapters()
         note_constants()
         self._used = self._used_by_functions(keeps_all=keep is None)
@@ -119,6 +129,8 @@ class Variables(LoopState):
         super().__init__(self._frames)
         # The code before the loop may draw numbers without a seed, so only what cannot be restored is left to it.
         self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
+        self._dry_run = DryRun(self._all_paths())
+        self._of_libraries = LibraryVariables(self._codes, self._all_paths(), self._scratch)
 
     # ---- which variables there are ----
 
@@ -137,6 +149,7 @@ class Variables(LoopState):
             if used.values().keys() == shared.keys():
                 break
         cover(reached)
+        self._absent = [one for one in self._of_modules() if one.key in used.attributes and one.key not in one.holder]
         self._codes = used.functions | {frame.f_code: frame.f_globals for frame in self._frames}
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
             used.add_module(module)
@@ -160,6 +173,12 @@ class Variables(LoopState):
             return f"global {names.get('__name__')}.{name}"
         return name if _is_module(self._frames[0]) else f"global {name}"
 
+    def _of_modules(self) -> Iterator[Slot]:
+        """Yield the names that the code of the running modules uses, without their values."""
+        for frame in filter(_is_module, self._frames):
+            names = frame.f_globals
+            yield from (Slot(self._path(names, name), None, names, name) for name in frame.f_code.co_names)
+
     def _of_frames(self) -> Iterator[Slot]:
         for of, frame in self._named_frames():
             values, alive = frame.f_locals, live_after(frame.f_code, frame.f_lasti)
@@ -174,10 +193,11 @@ class Variables(LoopState):
         found = {one.path: one for one in (*self._of_frames(), *_read(self._used), *self._nameless)}
         found = {path: found[path] for path in sorted(found, key=lambda path: (" " in path, path))}
         found = {path: one for path, one in found.items() if one.key not in self._scratch and _is_state(one)}
+        in_tables = self._tables.slots()
         if self._kept is None:
-            return found
+            return found | in_tables
         plain = {path: one for path, one in found.items() if issubclass(type(one.value), _PLAIN)}
-        return plain | {one.path: one for one in (*_read(self._kept), *self._nameless)}
+        return plain | {one.path: one for one in (*_read(self._kept), *self._nameless)} | in_tables
 
     def _variables(self) -> dict[str, object]:
         hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
@@ -185,8 +205,9 @@ class Variables(LoopState):
 
     def _find(self, roots: Mapping[str, object]) -> Found:
         """Add the objects that only `_late` leads to, if these can be saved. Checkpoints name others by their paths."""
+        roots = {path: one for path, one in roots.items() if _left_over.get(path) != id(one)}
         try:
-            found, self._refusal = super()._find(roots), None
+            found, self._refusal = self._tables.find(roots, super()._find), None
         except Refused as error:  # `take` raises it, when the other causes can be found too
             found = {path: (value, kind) for path, value, kind in walk(roots, Rules(refuses=False))}
             self._refusal = error
@@ -205,6 +226,7 @@ class Variables(LoopState):
     def _look_for_scratch(self) -> None:
         known = {name for frame in self._frames for name in (*frame.f_code.co_varnames, *frame.f_locals)}
         known |= {name for frame in self._frames for name in (*frame.f_code.co_names, *frame.f_globals)}
+        known |= {name for name in self._scratch if "." in name and name.partition(".")[0] in sys.modules}
         for name in sorted(self._scratch - known - {one.key for one in self._used}):
             raise UsageError(f"scratch=[{name!r}]: the program has no variable of this name")
 
@@ -235,12 +257,21 @@ class Variables(LoopState):
     def gaps(self) -> Iterator[Gap]:
         """Yield what a restore would not bring back, as far as can be told before the first step."""
         yield from opaque_among(self._found)
-        entries = entries_of(self._slots().values(), self._all_paths(), digests=False).values()
-        yield from unrestorable_among(entries)
+        entries = self._compared()
+        yield from self._dry_run.before_steps(entries)
         yield from views_among(entries)
+        self._of_libraries.watch({type(value) for value, _ in self._found.values()} | self._pickled)
 
-    def unsaved_changes(self) -> Iterator[Gap]:
-        """Yield what is left out by the choice of taskgraph, and differs from what it was at the first call."""
+    def _compared(self) -> Collection[Entry]:
+        """Return the values that a resume compares with the saved ones."""
+        return entries_of(self._slots().values(), self._all_paths(), digests=False).values()
+
+    def unsaved_changes(self, *, has_steps: bool) -> Iterator[Gap]:
+        """Yield what the steps so far have changed, and a resume from the state just taken would not bring back."""
+        if has_steps:
+            yield from self._of_libraries.changes()
+            self._of_libraries.watch(self._pickled)
+            yield from self._dry_run.after_steps(self._pickled, self._compared)
         yield from self._enclosed.changes()
         saved = {id(value) for value, kind in self._found.values() if kind is not SCRATCH} if self._watched else ()
         for one in self._watched:
@@ -348,6 +379,8 @@ class Variables(LoopState):
         """Return the state as it is now. If an adapter is collective, all ranks call this."""
         if self._refusal is not None:
             raise self._refusal
+        self._tables.refuse_changes()
+        self._note_left_over()
         shared = [(value, kind) for value, kind in self._found.values() if isinstance(kind, InSharedDirectory)]
         try:
             for value, kind in shared:
@@ -356,6 +389,11 @@ class Variables(LoopState):
         finally:
             for _, kind in shared:
                 kind.written.clear()
+
+    def _note_left_over(self) -> None:
+        _left_over.update((one.path, id(one.value)) for one in _read(self._absent))
+        for path in _left_over.keys() & self._slots().keys() if _left_over else ():
+            del _left_over[path]
 
     def _take(self, *, is_readable: bool) -> Packed:
         """Return the state. What is not needed for sure, and cannot be saved, is left out from now on."""
@@ -422,13 +460,9 @@ class Variables(LoopState):
         if self._is_owned:  # the frame has called the library since, so what it no longer needed is needed now
             saved = saved._replace(deleted=[])
         super().apply(saved._replace(variables=variables, contents=contents))
-        modules = [frame for frame in self._frames if _is_module(frame)]
-        slots = [
-            Slot(self._path(one.f_globals, name), None, one.f_globals, name)
-            for one in modules
-            for name in one.f_code.co_names
-        ]
-        for slot in (*slots, *self._used):
+        # The first run has found these variables, because steps that this process has skipped had assigned them.
+        self._used += [one for one in self._absent if one.path in variables]
+        for slot in (*self._of_modules(), *self._used):
             if slot.path in variables and slot.key not in self._scratch:
                 self.assign(slot, variables[slot.path])
             elif slot.path in saved.deleted and isinstance(slot.holder, dict):
@@ -438,6 +472,7 @@ class Variables(LoopState):
         for slot in self._kept or ():
             if slot.parent and slot.path in variables:
                 assign(slot.holder, slot.key, variables[slot.path])
+        self._of_libraries.begin_again()  # loading a pickle may have made objects that count themselves
 
 
 def function_in(frame: types.FrameType) -> types.FunctionType:
@@ -502,4 +537,6 @@ def _is_state(slot: Slot) -> bool:
         return not is_ours(slot.value)
     is_defined = issubclass(type(slot.value), type | types.FunctionType | types.BuiltinFunctionType)
     is_defined = is_defined and slot.value.__name__ == slot.key
+    if is_defined and is_of_library(slot.value) and "<locals>" in slot.value.__qualname__:
+        return True  # a closure that a library has returned, and that happens to have the name of the variable
     return not (is_defined or is_found_by_name(slot.value) or slot.key.startswith("__") or is_ours(slot.value))

@@ -57,9 +57,12 @@ CASES = {
     "keras_gan": Case(),
     "lightning_stream": Case(),
     "lightning_trainer": Case(2, has_torch=True),
+    "meep_waveguide": Case(2),
+    "neuron_cell": Case(),
     "openmm_context": Case(),
     "openmm_simulation": Case(),
     "rebound_planets": Case(),
+    "skorch_epochs": Case(),
     "stable_baselines3_dqn": Case(),
     "stable_baselines3_ppo": Case(),
     "transformers_trainer": Case(2, has_torch=True),
@@ -202,3 +205,47 @@ def test_a_lock_of_filelock_that_a_step_has_used_does_not_keep_a_trainer_from_be
         say(metric.total)
     """
     assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "15\n"
+
+
+MESA = """
+    import mesa
+    class Cell(mesa.Agent):
+        def step(self):
+            if self.random.random() < 0.2:
+                Cell(self.model)
+    model = mesa.Model(seed=1)
+    Cell.create_agents(model, 10)
+    PASTED
+    for step in tg.steps(8):
+        model.agents.shuffle_do("step")
+        stop_at(4, step)
+    say([agent.unique_id for agent in model.agents])
+"""
+
+
+def test_the_counter_of_ids_of_mesa_is_named_and_the_offered_line_saves_it(tmp_path):
+    need("mesa")
+    plain = run(write(tmp_path / "plain", MESA.replace("PASTED", "")), ranks=None)
+    assert set(re.findall(r"NOT PROTECTED: (\S+)", plain.stderr)) == {"mesa.agent.Agent._ids"}, plain
+    [line] = re.findall(r"tg\.register_global.*", plain.stderr)
+    assert stopped_and_resumed(write(tmp_path, MESA.replace("PASTED", line)), strict=1)[1].stdout == plain.stdout
+
+
+def test_the_pickle_of_skorch_is_found_to_be_inexact_without_its_adapter(tmp_path):
+    need("skorch")
+    text = (PROGRAMS / "skorch_epochs.py").read_text()
+    text = text.replace("net = ", 'tg.adapters.declare("skorch.net.NeuralNet")\nnet = ')
+    done = run(script_in(tmp_path / "job", text), ranks=None, env=ENV | {"TMPDIR": str(tmp_path)})
+    assert re.search(r"NOT PROTECTED: net is an object of class skorch\S+ whose pickle gives an inexact", done.stderr)
+
+
+@pytest.mark.parametrize(
+    ("name", "top", "cls"),
+    [("meep_waveguide", "sim", "meep.simulation.Simulation"), ("neuron_cell", "h", "hoc.HocObject")],
+)
+def test_a_simulator_without_its_recipe_is_offered_its_restart_files_first(tmp_path, name, top, cls):
+    need(name.rpartition("_")[0])
+    text = re.sub(r"(?m)^tg\.register.*\n", "", (PROGRAMS / f"{name}.py").read_text())
+    said = run(script_in(tmp_path / "job", text), ranks=None, env=ENV).stderr
+    assert f"{top} is an object of class {cls} " in said
+    assert re.findall(r"(?m)^ +(tg\.register.*?)=", said)[0] == f'tg.register("{cls}", write'

@@ -60,11 +60,11 @@ def test_the_closure_of_a_library_is_state_and_its_handles_stay(tmp_path):
     source = """
         import learn
         weights = np.zeros(1)
-        train = learn.trainer(weights, learn.Momentum())
-        for step in tg.steps(4):
-            stop_at(1, step)
-            train()
-        say(weights)
+        train, step = learn.trainer(weights, learn.Momentum()), learn.trainer(weights, learn.Momentum())
+        for number in tg.steps(4):
+            stop_at(1, number)
+            train(), step()  # the second variable has the name of its function
+        say(weights / 2)
     """
     _, second = stopped_and_resumed(with_library(tmp_path, source), env=ENV, strict=1)
     assert second.stdout == f"[{-(1 + 2.5 + 4.25 + 6.125)}]\n", second

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import dis
 import types
+from collections.abc import Iterable
 from functools import lru_cache
+from itertools import pairwise
 from typing import NamedTuple
 
-from taskgraph.state.cpython.bytecode import names_of, occurrences
+from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of, names_of, occurrences
 from taskgraph.state.cpython.flow import code_within
 
 
@@ -69,3 +72,44 @@ def use_of(function: types.CodeType) -> Use:
         or any(occurrences(codes, "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"))
         or any(one.argument in _IN_PLACE for one in occurrences(codes, "BINARY_OP")),
     )
+
+
+class Access(NamedTuple):
+    """What code does with a variable or an attribute.
+
+    Attributes
+    ----------
+    reads
+        Whether it uses the value for anything but to update it. A statistic such as ``calls += 1`` is never read.
+    accumulates
+        Whether it assigns the variable after it has loaded it, as a counter does.
+    """
+
+    reads: bool
+    accumulates: bool
+
+
+_ADDING = frozenset({"add", "append", "appendleft", "extend"})
+
+
+def access_to(name: str, functions: Iterable[types.CodeType]) -> Access:
+    """Return what some functions do with the variables and attributes that have a name."""
+    reads = accumulates = False
+    for code in {one for function in functions for one in (function, *code_within(function))}:
+        if name not in (*code.co_names, *code.co_freevars):
+            continue
+        instructions = [one for one in instructions_of(code) if one.opname != "EXTENDED_ARG"]
+        stores = [one for one in instructions if one.opname.startswith("STORE_")]
+        # In ``a.n += 1`` and ``a.n[key] = 1`` the load begins at the same place of the source as the store.
+        targets = {_start_of(one) for one in stores} - {None}
+        for one, following in pairwise(instructions):
+            if one.opname.startswith("LOAD_") and one.opname != "LOAD_CONST" and one.argval == name:
+                adds = following.opname in ATTRIBUTE_LOADS and following.argval in _ADDING
+                reads = reads or not (adds or _start_of(one) in targets)
+                accumulates = accumulates or any(store.argval == name and store.offset > one.offset for store in stores)
+    return Access(reads, accumulates)
+
+
+def _start_of(instruction: dis.Instruction) -> tuple[int | None, int] | None:
+    at = instruction.positions
+    return None if at is None or at.col_offset is None else (at.lineno, at.col_offset)

@@ -1,0 +1,111 @@
+"""Keep the code that loads a trial copy from changing the job.
+
+Loading a pickle runs constructors and ``__setstate__``. These may draw random numbers, print, write files, count their
+objects or enter them into a registry. A job without failures has to give the same result whether or not it was tried.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from functools import partial
+from typing import Any
+
+from taskgraph.state import audit, random_state
+from taskgraph.state.attributes import dict_of
+from taskgraph.state.iterators import ITERATOR
+from taskgraph.state.kinds import kind_of
+from taskgraph.state.origin import is_standard, own_work
+
+_MOST_ITEMS = 10_000
+_TABLES = dict, weakref.WeakKeyDictionary, weakref.WeakValueDictionary
+_WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT
+
+
+class Untried(BaseException):
+    """A trial would not be safe, or would prove nothing. It is no `Exception`, so that no library catches it."""
+
+
+@contextmanager
+def isolated(classes: Collection[type]) -> Iterator[None]:
+    """Undo what is done within this context to the generators, counters and registries of some classes.
+
+    Raises
+    ------
+    Untried
+        The code was about to change a file.
+    """
+    guard = partial(_refuse_writing, threading.get_ident())
+    with ExitStack() as stack, own_work(), warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()):
+        stack.callback(random_state.restore, random_state.take())
+        for undo in _undoers(classes):
+            stack.callback(undo)
+        audit.listeners.insert(0, guard)
+        stack.callback(audit.listeners.remove, guard)
+        yield
+
+
+def _refuse_writing(thread: int, event: str, arguments: tuple[Any, ...]) -> None:
+    only_reads = event in ("os.listdir", "os.scandir") or (event == "open" and not arguments[2] & _WRITES)
+    is_of_import = isinstance(arguments[0], int) or "__pycache__" in str(arguments[0])
+    if threading.get_ident() == thread and not (only_reads or is_of_import):
+        raise Untried
+
+
+def _undoers(classes: Collection[type]) -> Iterator[Callable[[], object]]:
+    """Yield what resets the variables of some classes, of their bases, and of their modules."""
+    bases = {base for cls in classes for base in cls.__mro__ if not is_standard(base)}
+    for module in {str(base.__module__) for base in bases}:
+        names = dict_of(sys.modules.get(module))
+        yield from _of_variables(dict(names), names.get, names.__setitem__, classes)
+    for base in bases:
+        yield from _of_variables(dict(vars(base)), vars(base).get, partial(type.__setattr__, base), classes)
+
+
+def _of_variables(
+    before: dict[Any, Any],
+    get: Callable[[Any], object],
+    assign: Callable[[Any, Any], object],
+    classes: Collection[type],
+    depth: int = 2,
+) -> Iterator[Callable[[], object]]:
+    """Yield what resets the counters among some values, and puts back the objects that copies have displaced.
+
+    Everything else stays. Emptying a cache or a table whose "loaded" flag is set would break the library.
+    """
+
+    def reset() -> None:
+        for key, value in before.items():
+            if (now := get(key)) is not value and (type(now) is type(value) is int or type(now) in classes):
+                assign(key, value)
+
+    yield reset
+    for value in before.values():
+        cls = type(value)
+        if cls is itertools.count:
+            yield partial(ITERATOR.fill, value, ITERATOR.content(value))
+        elif cls in random_state.GENERATOR_TYPES and (kind := kind_of(value)) is not None:
+            yield partial(kind.fill, value, kind.content(value))
+        elif cls is list:
+            yield partial(_truncate, value, len(value), classes)
+        elif depth and issubclass(cls, _TABLES) and is_standard(cls) and len(value) <= _MOST_ITEMS:
+            items = dict(value)
+            yield partial(_remove_copies, value, items, classes)
+            yield from _of_variables(items, value.get, value.__setitem__, classes, depth - 1)
+
+
+def _truncate(items: list[object], length: int, classes: Collection[type]) -> None:
+    items[length:] = [one for one in items[length:] if type(one) not in classes]
+
+
+def _remove_copies(table: Any, before: Collection[object], classes: Collection[type]) -> None:
+    for key, value in list(table.items()):
+        if key not in before and (type(key) in classes or type(value) in classes):
+            del table[key]
