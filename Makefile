@@ -135,7 +135,7 @@ trainers-test: build $(VENV)/.torch
 
 science-test: build $(VENV)/.extra-test
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*' \
-	    'neuron==9.0.*' 'mesa==3.3.*' networkx
+	    'neuron==9.0.*' 'mesa==3.3.*' networkx schwimmbad
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa'
 
 conda-test: build
