@@ -21,10 +21,11 @@ from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType
 from taskgraph.garbage import without_collections
+from taskgraph.protocol.paths import differing
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import attributes_of, builtin_type
 from taskgraph.state.budget import BUDGET, SHARE
-from taskgraph.state.digest import Prints, differing, fingerprint
+from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.entries import Entry
 from taskgraph.state.gaps import Gap
 from taskgraph.state.isolation import Untried
