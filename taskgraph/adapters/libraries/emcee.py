@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
 from taskgraph.adapters import wrap
+from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 
 _OF_THE_START = "log_prob0", "rstate0", "blobs0"
 
 
+def _has_ranks_as_workers(pool: Any) -> bool:
+    """Return whether other ranks of the job serve a pool. They wait for tasks, and never reach the sampler's loop."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is None or not mpi.Is_initialized():
+        return False
+    if isinstance(comm := getattr(pool, "comm", None), mpi.Intracomm):  # the MPIPool of schwimmbad, or of emcee 2
+        return bool(comm.size > 1)
+    return type(pool).__module__.startswith("mpi4py.futures") and mpi.COMM_WORLD.size > 1
+
+
 def _protect(sampler: Any, steps: Callable[..., Marker]) -> None:
+    if _has_ranks_as_workers(sampler.pool):
+        raise UsageError(
+            f"tg.protect cannot protect a sampler whose pool is an {type(sampler.pool).__name__}: all ranks have to "
+            "run the loop, but the workers of this pool only wait for tasks. Run the program with tg.run instead "
+            "(docs/from-mpi4py.md), or use a multiprocessing pool on a single rank"
+        )
     vars(sampler).setdefault("_previous_state", None)  # where `run_mcmc` goes on
     if sampler.pool is not None:
         scratch(sampler.pool)

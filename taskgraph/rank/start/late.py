@@ -66,7 +66,10 @@ def _warning(waiting: Process) -> str | None:
         who = f"a rank on another host than {os.uname().nodename} has"
     else:
         return None
-    return f"{who} not come to tg.steps, {LATE_S} s after rank {min(arrived)}. The job waits: all ranks need the loop"
+    return (
+        f"{who} not come to tg.steps, {LATE_S} s after rank {min(arrived)}. The job waits, because all ranks have to "
+        "run the loop. If some ranks only serve tasks, as the workers of an MPIPool do, use tg.run instead"
+    )
 
 
 if __name__ == "__main__" and (_rank := Process.of(int(sys.argv[1]))) and (_text := _warning(_rank)):
