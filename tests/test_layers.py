@@ -215,7 +215,7 @@ def test_no_module_imports_an_adapter():
         return "".join(re.findall(r"^taskgraph\.(?:adapters\.libraries|run_loop\.adapters)\.(\w+)", module))
 
     def shared(module: str) -> tuple[str, ...]:
-        return ("_replay", "_compressed") if adapter(module) else ()
+        return ("_replay", "_compressed", "_schedules") if adapter(module) else ()
 
     pairs = [(module, one) for module, others in imports().items() for one in others]
     assert not [one for module, one in pairs if adapter(one) not in ("", adapter(module), *shared(module))]

@@ -38,7 +38,7 @@ def goes_on(folder, text, *arguments, old, new, expected):
     train(folder, text, *arguments, ranks=old, status=75, env={"JOB_STOPS": ""}, checkpoint="saved")
     done = train(folder, text, *arguments, ranks=new, checkpoint="saved", other_ranks=1)
     said = " ".join((done.stderr + done.stdout).split())  # a progress bar may take the messages, and wrap them
-    assert re.search("goes on with batch [1-9]: none is skipped, and no samples come again", said), done
+    assert re.search("resuming the epoch at batch [1-9]: no samples are repeated, and none are skipped", said), done
     assert "NOT PROTECTED" not in said, done
     np.testing.assert_allclose(numbers_in(done), expected[0], rtol=1e-4, atol=2e-5)
     assert samples_in(folder) == expected[1]

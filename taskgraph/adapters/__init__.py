@@ -27,12 +27,13 @@ from taskgraph.state.for_adapters import (
     wrapped,
 )
 from taskgraph.state.kind import Checked, Kind, Parts, Reduced
-from taskgraph.state.layouts import declare_layout
+from taskgraph.state.layouts import Adjustment, RankChange, declare_layout
 from taskgraph.state.origin import imported, is_of_program, own_work
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
 
 __all__ = [
+    "Adjustment",
     "CannotCopy",
     "Checked",
     "Generators",
@@ -42,6 +43,7 @@ __all__ = [
     "Numbers",
     "OpenFile",
     "Parts",
+    "RankChange",
     "Reduced",
     "Tracker",
     "Unsaved",

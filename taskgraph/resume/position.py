@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -81,18 +82,38 @@ def least_batching(now: Batching, steps: int | None, ranks: int) -> Batching | N
     return now._replace(samples=-(-least // ranks) * ranks, steps=steps)
 
 
+def how_to_keep_batch(old: int, new: int, ranks: int, accumulation: int | None) -> str:
+    """Return advice on how to get the old global batch size back.
+
+    `accumulation` is the number of batches that `new` includes for each rank. None: the program's loop decides how
+    many it accumulates, so `old` and `new` are those of a single batch.
+    """
+    needed, rest = divmod(old * (accumulation or 1), new)
+    if not rest and accumulation is None:
+        return f"To keep the old size, accumulate gradients over {needed} times as many batches"
+    if not rest:
+        return f"To keep the old size, set the gradient accumulation to {needed} instead of {accumulation}"
+    if old % ranks:
+        return f"No accumulation keeps the old size, since {old} samples cannot be divided evenly among {ranks} ranks"
+    per_rank = old // ranks
+    batches = math.gcd(per_rank, accumulation or 1)
+    advice = f"To keep the old size, use a batch size of {per_rank // batches} per rank"
+    return advice if accumulation is None else f"{advice} and a gradient accumulation of {batches}"
+
+
 def carried_over(step: int, then: Batching | None, now: Batching) -> EpochPosition:
     """Return the position at which no sample is skipped, and the fewest repeat. `then` is None if it is not known."""
     if not step:
         return EpochPosition()
     if not now.samples or (then is not None and not then.samples):
         return EpochPosition(
-            why_again="its loader does not deal one sequence to all ranks, as a DistributedSampler does"
+            why_again="its loader is not known to divide one sequence of samples among the ranks, as with a "
+            "DistributedSampler"
         )
     if then is None:
-        return EpochPosition(why_again="the checkpoint does not say how large its batches were")
+        return EpochPosition(why_again="the checkpoint does not record the batch size")
     if (then.total, then.order) != (now.total, now.order):
-        return EpochPosition(why_again="its loader has other samples now, or another order")
+        return EpochPosition(why_again="its loader now has different samples or a different order")
     if step >= then.steps:
         return EpochPosition(now.steps)
     consumed = step * then.samples

@@ -30,6 +30,49 @@ class Split:
 Rule: TypeAlias = Split | Literal["sum", "rank 0", "own", "anew"] | Callable[[list[Any]], object]
 """What the user may say of a value."""
 
+
+@dataclass(frozen=True, slots=True)
+class RankChange:
+    """What an `Adjustment` is told about a resume on another number of ranks.
+
+    Each function takes an object and the name of an attribute, or a dictionary and a key.
+
+    Attributes
+    ----------
+    old, new
+        The numbers of ranks.
+    is_restored
+        Returns whether the loop had changed the value, and the saved one is used.
+    is_redefined
+        Returns whether the value is, or contains, one that no step changes and that is initialized differently now.
+    old_initial
+        Returns the initial value on the old ranks if it was a number or a short string, and otherwise None.
+    """
+
+    old: int
+    new: int
+    is_restored: Callable[[Any, str], bool]
+    is_redefined: Callable[[Any, str], bool]
+    old_initial: Callable[[Any, str], Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Adjustment:
+    """A rule of `declare_layout` that corrects an object after it was restored on another number of ranks.
+
+    Attributes
+    ----------
+    prepare
+        Called while the object still has its initial values. It returns the function to call after the restore, which
+        returns a note for the user, or an empty string.
+    order
+        Adjustments with a lower order are made first.
+    """
+
+    prepare: Callable[[RankChange], Callable[[], str]]
+    order: int = 0
+
+
 DeclaredRule: TypeAlias = Rule | Literal["same", "schedule", "mean"]
 """What an adapter may say."""
 
@@ -83,7 +126,7 @@ def checked_rules(rules: Mapping[Any, Any]) -> dict[str, Rule]:
     return checked
 
 
-def declare_layout(name: str, layout: Callable[[Any], Iterable[tuple[Any, DeclaredRule]]]) -> None:
+def declare_layout(name: str, layout: Callable[[Any], Iterable[tuple[Any, DeclaredRule | Adjustment]]]) -> None:
     """Say what a job on another number of ranks gets of the objects of a class.
 
     Parameters
@@ -96,7 +139,8 @@ def declare_layout(name: str, layout: Callable[[Any], Iterable[tuple[Any, Declar
         `Marker`. A rule is one of those that the user may give, or ``"same"``:
         all that the value leads to is replicated, if the old ranks agree on it. ``"schedule"`` is the same for an
         object that counts steps, and is named if the global batch changes. ``"mean"`` is the same for a tensor, and
-        gives each rank the mean if they do not agree. ``"own"`` counts only for what the loop has changed.
+        gives each rank the mean if they do not agree. ``"own"`` counts only for what the loop has changed. An
+        `Adjustment` applies in addition to any other rule.
     """
     libraries.layouts[name] = layout
     forget_all()
@@ -111,7 +155,8 @@ def declare_shard(name: str, shard: Callable[[Any], Shard | None]) -> None:
         The full name of the class, which stands for its subclasses too.
     shard
         ``shard(obj)`` returns its place in the whole, or None. `Shard.local` is an array, a tensor, or the object
-        itself if ``save=`` returns its numbers as an array, or as a dictionary with one array.
+        itself if ``save=`` returns its numbers as an array, or as the only array within nested dictionaries. Their
+        other items must be the same on all ranks.
     """
     libraries.shards[name] = shard
     forget_all()
@@ -120,7 +165,7 @@ def declare_shard(name: str, shard: Callable[[Any], Shard | None]) -> None:
 _layouts_of, _shards_of = of_class(libraries.layouts), of_class(libraries.shards)
 
 
-def layout_of(value: object) -> list[tuple[Any, DeclaredRule]]:
+def layout_of(value: object) -> list[tuple[Any, DeclaredRule | Adjustment]]:
     """Return what adapters have declared of an object."""
     return [pair for layout in _layouts_of(type(value)) for pair in layout(value)]
 

@@ -72,11 +72,12 @@ class Marker(Protocol):
     def __exit__(self, kind: type[BaseException] | None, /, *details: object) -> None: ...
     def __iter__(self) -> Self: ...
     def __next__(self) -> int: ...
-    def carry_over(self, step: int, then: Any, now: Any) -> int | None:
+    def carry_over(self, step: int, then: Any, now: Any, accumulation: int | None = None) -> int | None:
         """Return the step at which an epoch goes on, if the first `next` has resumed on another number of ranks.
 
         `then` and `now` are its `taskgraph.adapters.loaders.Batching`; the first is None if it is not known. The user
-        is told. The result is None if the job has as many ranks as before.
+        is told. The result is None if the job has as many ranks as before. `accumulation` is the number of batches
+        in a step, if the library accumulates gradients within its steps.
         """
 
 

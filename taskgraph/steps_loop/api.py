@@ -241,11 +241,11 @@ class _Marker:
     def __next__(self) -> int:
         return next(self._steps)
 
-    def carry_over(self, step: int, then: Any, now: Any) -> int | None:
+    def carry_over(self, step: int, then: Any, now: Any, accumulation: int | None = None) -> int | None:
         assert _process.session is not None
         if (other := _process.session.other_ranks) is None or not other.has_just_arrived(_process.session.beats):
             return None
-        step = other.carry(step, then, now)
+        step = other.carry(step, then, now, accumulation)
         other.say()
         return step
 

@@ -1,4 +1,4 @@
-"""The distributed arrays of libraries are split anew without a rule."""
+"""The distributed arrays of libraries are redistributed without a rule."""
 
 from __future__ import annotations
 
@@ -25,6 +25,40 @@ VECTORS = """
     grid.globalToNatural(on_grid, natural)
     say([np.concatenate(comm.allgather(one.getArray())).tolist() for one in (plain, natural)])
 """
+STEPPERS = """
+    from petsc4py import PETSc
+
+    def slope(ts, t, u, f):
+        f.array[:] = np.cos(t) - 0.1 * u.array_r
+
+    def stepper(grid):
+        ts = PETSc.TS().create()
+        ts.setDM(grid)
+        ts.setType("euler")
+        ts.setRHSFunction(slope, grid.createGlobalVec())
+        ts.setTimeStep(0.125)
+        ts.setMaxTime(1e9)
+        ts.setExactFinalTime(ts.ExactFinalTime.STEPOVER)
+        u = grid.createGlobalVec()
+        (left, right), (low, high) = grid.getRanges()
+        u.array[:] = np.arange(42.0).reshape(6, 7)[low:high, left:right].ravel()
+        return ts, u
+
+    def whole(u):
+        natural = u.getDM().createNaturalVec()
+        u.getDM().globalToNatural(u, natural)
+        return np.concatenate(comm.allgather(natural.getArray())).round(10).tolist()
+
+    (stepping, hidden), (solving, u) = (stepper(PETSc.DMDA().create((7, 6))) for _ in range(2))
+    stepping.setSolution(hidden)  # no variable that is read later leads to it
+    stepping.setUp()
+    for step in tg.steps(9, other_ranks=True):
+        stop_at(3, step)
+        stepping.step()
+        solving.setMaxSteps(2 * step + 2)
+        solving.solve(u)
+    say(stepping.getTime(), solving.getTime(), whole(stepping.getSolution()), whole(u))
+"""
 PENCILS = """
     from mpi4py_fft import DistArray
 
@@ -44,7 +78,9 @@ PENCILS = """
 @pytest.mark.soak
 @pytest.mark.parametrize(("old", "new"), [(2, 3), (4, 2), (2, 1)])
 @pytest.mark.parametrize(
-    ("library", "source"), [("petsc4py", VECTORS), ("mpi4py_fft", PENCILS)], ids=["Vec", "DistArray"]
+    ("library", "source"),
+    [("petsc4py", VECTORS), ("petsc4py", STEPPERS), ("mpi4py_fft", PENCILS)],
+    ids=["Vec", "TS", "DistArray"],
 )
 def test_each_rank_gets_its_part_of_the_whole(tmp_path, library, source, old, new):
     if importlib.util.find_spec(library) is None:
@@ -54,4 +90,4 @@ def test_each_rank_gets_its_part_of_the_whole(tmp_path, library, source, old, ne
     assert run(script, ranks=old, checkpoint="saved", env={"JOB_STOPS": ""}).status == 75
     done = run(script, ranks=new, checkpoint="saved")
     assert (done.status, done.stdout) == (0, expected), done
-    assert "split anew" in done.stderr
+    assert "redistributed" in done.stderr

@@ -30,20 +30,21 @@ def undisturbed(tmp_path_factory):
 @pytest.mark.parametrize("way", ["ddp", "fsdp"])
 def test_training_ends_within_rounding_and_has_each_sample_once(tmp_path, undisturbed, way, old, new):
     done = goes_on(tmp_path, PROGRAM, way, old=old, new=new, expected=undisturbed("ddp"))
-    assert ("split anew: " in done.stderr) == (way == "fsdp"), done
+    assert ("redistributed: " in done.stderr) == (way == "fsdp"), done
 
 
 @pytest.mark.soak
 def test_gradients_that_were_not_reduced_yet_are_averaged(tmp_path, undisturbed):
     done = goes_on(tmp_path, PROGRAM, "accumulating", old=2, new=1, expected=undisturbed("accumulating"))
-    assert "the mean of the old ranks: " in done.stderr
+    assert "averaged over the old ranks: " in done.stderr
 
 
 @pytest.mark.soak
 def test_another_global_batch_is_named_with_its_schedule_and_skips_no_sample(tmp_path, undisturbed):
     train(tmp_path, PROGRAM, "ddp", ranks=2, status=75, env={"JOB_STOPS": ""}, checkpoint="saved")
     done = train(tmp_path, PROGRAM, "ddp", ranks=1, env={"SLURM_BATCH": "11"}, checkpoint="saved", other_ranks=1)
-    assert "the global batch is 11, and was 12. The schedule of schedule counts steps" in done.stderr, done
-    repeated = int(re.search(r"(\d+) samples? comes? again", done.stderr)[1])
+    assert "global batch size has changed from 12 to 11. The schedule in schedule counts steps" in done.stderr, done
+    assert "To keep the old size, use a batch size of 12 per rank" in done.stderr, done
+    repeated = int(re.search(r"(\d+) (?:sample is|samples are) repeated", done.stderr)[1])
     assert samples_in(tmp_path).keys() == undisturbed("ddp")[1].keys()
     assert samples_in(tmp_path).total() == undisturbed("ddp")[1].total() + repeated

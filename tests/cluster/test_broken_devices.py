@@ -52,7 +52,10 @@ def test_a_job_without_a_spare_goes_on_with_fewer_ranks_if_it_may(lab, submit):
     env = environment() | {"GLOO_SOCKET_IFNAME": "eth0"}
     job = submit(command, "--nodes=3", "--ntasks-per-node=1", "--no-kill", "-D", folder, env=env)
     assert job.finish(300) == "COMPLETED", job.text()
-    assert re.search("goes on with 2 of its 3 ranks(?s:.*)as saved: weights(?s:.*)goes on at step [1-5]", job.text())
+    assert re.search(
+        "goes on with 2 of its 3 ranks(?s:.*)restored from the checkpoint: weights(?s:.*)goes on at step [1-5]",
+        job.text(),
+    )
     ranks, sums = zip(*sorted(re.findall(r"result (\d) (\S+)", job.text())), strict=True)
     assert (ranks, len(set(sums))) == (("0", "1"), 1), job.text()
     assert_nothing_left(lab, lab.names)

@@ -79,10 +79,67 @@ def test_slabs_with_ghost_cells_need_the_line_of_the_refusal_and_end_with_the_sa
     assert eval(line) == eval(SLABS), refused
     done = resumed(write(tmp_path, HEAT.replace("RULES", line)), new)
     assert done.stdout == heat != "", done
-    assert "will not have the bits" in done.stderr
-    assert re.search("split anew: (u, new|new, u)\n", done.stderr), done
-    assert re.search("the same number on each rank.*time_ = [1-5]", done.stderr), done
-    assert "as saved, on rank 0: history" in done.stderr
+    assert "may not be bit-identical" in done.stderr
+    assert re.search("redistributed: (u, new|new, u)\n", done.stderr), done
+    assert re.search("all ranks had the same number.*time_ = [1-5]", done.stderr), done
+    assert "restored on rank 0 only: history" in done.stderr
+
+
+BLOCKS = """
+    across = np.array_split(np.arange(4), 2)[comm.rank % 2]
+    down = np.array_split(np.arange(12), comm.size // 2)[comm.rank // 2]
+    blocks, zeros = np.sin(down[:, None] + 0.3 * across), np.zeros((len(down), 2))
+    proven = np.arange(48.0).reshape(24, 2)[np.array_split(np.arange(24), comm.size)[comm.rank]].ravel().reshape(-1, 2)
+    work, history = 100 * comm.size, {"number of steps": comm.rank}
+    for step in tg.steps(8, other_ranks=RULES):
+        stop_at(2, step)
+        for field in blocks, zeros, proven:
+            field += comm.rank + work
+        history["number of steps"] += 1
+"""
+
+
+def test_only_the_initial_values_prove_a_split_and_a_rule_of_the_user_is_accepted_without(tmp_path):
+    stopped(write(tmp_path, BLOCKS.replace("RULES", "True")), 4)
+    refused = resumed(tmp_path / "script.py", 2, 1)
+    (line,) = set(re.findall(r"other_ranks=(\{.*\})", refused.stderr))
+    rules = {"blocks": ..., "zeros": ..., "proven": tg.split(0), "history['number of steps']": ...}
+    assert eval(line) == rules, refused
+    assert re.search("blocks: .* do not form the same array", refused.stderr), refused
+    assert re.search("zeros: .* would fit other layouts too", refused.stderr), refused
+    line = line.replace('": ...', "\": 'own'").replace("...", "tg.split(0)")
+    done = resumed(write(tmp_path, BLOCKS.replace("RULES", line)), 2)
+    assert re.search("do not form the same array; check it: blocks\n", done.stderr), done
+    assert "work starts as 200 instead of 400: using the new value" in done.stderr, done
+
+
+@pytest.mark.soak
+def test_the_closure_of_a_library_needs_no_rule(tmp_path):
+    library = tmp_path / "site-packages"
+    library.mkdir()
+    (library / "meter.py").write_text(
+        "def counter(total):\n"
+        "    def add(number):\n"
+        "        nonlocal total\n"
+        "        total += number\n"
+        "        return total\n"
+        "    return add\n"
+    )
+    source = """
+        import meter
+
+        count = meter.counter(10)
+        for step in tg.steps(8, other_ranks=True):
+            stop_at(2, step)
+            count(comm.rank + 1)
+        say(count(0))
+    """
+    env = {"PYTHONPATH": str(library)}
+    script = write(tmp_path / "job", source)
+    stopped(script, 2, env=env)
+    done = resumed(script, 3, env=env)
+    assert done.stdout == "18\n", done
+    assert re.search("restored per rank.*: count\n", done.stderr), done
 
 
 @pytest.mark.soak
@@ -101,7 +158,7 @@ def test_a_kill_before_the_first_boundary_converts_the_checkpoint_again(tmp_path
     stopped(write(tmp_path, source), 2)
     done = resumed(tmp_path / "script.py", 3, env={"JOB_KILLS": ""})
     assert done.stdout == heat, done
-    assert done.stderr.count("will not have the bits") == 2, done
+    assert done.stderr.count("may not be bit-identical") == 2, done
 
 
 @pytest.mark.soak
@@ -388,7 +445,7 @@ def test_data_without_a_seed_is_judged_as_after_an_edit(tmp_path):
         say(np.isclose(total, 8 * data[0]))
     """
     stopped(write(tmp_path, source), 2)
-    assert "data: the same on all old ranks, different now" in resumed(tmp_path / "script.py", 3, 1).stderr
+    assert "data: identical on all old ranks, but different now" in resumed(tmp_path / "script.py", 3, 1).stderr
     assert resumed(tmp_path / "script.py", 3, resume="keep").stdout == "True\n"
 
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import functools
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskgraph.checkpoints.values import ranges_of
 from taskgraph.protocol.checkpoints import share_of
-from taskgraph.resume.position import Batching, carried_over, least_batching
+from taskgraph.resume.position import Batching, carried_over, how_to_keep_batch, least_batching
+from taskgraph.state.layouts import Split
 from taskgraph.steps_loop.other_ranks import slabs
+from taskgraph.steps_loop.other_ranks.differences import InitialDifference, describe
 from taskgraph.steps_loop.other_ranks.table import Claim, Digests, Sort, ValueEvidence, ValueFate, decide
 
 seeded = settings(derandomize=True, max_examples=400)
@@ -95,7 +98,7 @@ def test_new_slabs_get_each_cell_once_and_from_its_owner(old, new, ghosts, cells
             if (shared := slabs.common(own, region)) is not None:
                 joined[slabs.index_of(shared, region)] += whole[np.ix_(*slab)][slabs.index_of(shared, slab)] + 1
         assert np.array_equal(joined, whole[np.ix_(*region)] + 1)
-    assert slabs.fitting_split(*shapes) in (None, (axis % 2, ghosts))
+    assert Split(axis % 2, ghosts) in slabs.fitting_splits(*shapes)
 
 
 @seeded
@@ -126,3 +129,32 @@ def test_an_epoch_with_another_order_or_without_one_begins_again():
     for then in Batching(), now._replace(order="seed 1"), now._replace(total=79), None:
         assert carried_over(3, then, now).step == 0
         assert carried_over(3, then, now).why_again
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "ranks", "accumulation", "advice"),
+    [
+        (32, 16, 2, 2, "set the gradient accumulation to 4 instead of 2"),
+        (32, 8, 1, None, "accumulate gradients over 4 times as many batches"),
+        (24, 36, 3, 2, "a batch size of 4 per rank and a gradient accumulation of 2"),
+        (16, 32, 4, None, "a batch size of 4 per rank"),
+        (16, 24, 3, 1, "16 samples cannot be divided evenly among 3 ranks"),
+    ],
+)
+def test_a_changed_global_batch_comes_with_the_way_to_keep_it(old, new, ranks, accumulation, advice):
+    assert how_to_keep_batch(old, new, ranks, accumulation).endswith(advice)
+
+
+def test_each_variable_that_starts_differently_is_listed_with_the_version_that_is_used():
+    differences = [
+        InitialDifference("rate of train", True, "0.1", "0.2", "0.05"),
+        InitialDifference("total", False, "160", "80"),
+    ]
+    differences += [InitialDifference(f"model.layers[{number}]", True) for number in range(40)]
+    differences += [InitialDifference(f"shard{number}", False) for number in range(20)]
+    assert describe(differences) == [
+        "rate starts as 0.2 instead of 0.1: using the saved value 0.05",
+        "total starts as 80 instead of 160: using the new value",
+        "40 values in model: using the saved values",
+        ", ".join(f"shard{number}" for number in range(20)) + ": using the new values",
+    ]

@@ -150,9 +150,9 @@ class Epoch:
             self._at_first = self._at_last
         self.fetches += 1
 
-    def carry_over(self, marker: Marker, batching: Batching) -> bool:
+    def carry_over(self, marker: Marker, batching: Batching, accumulation: int | None = None) -> bool:
         """Count the fetches anew if the job has just resumed on another number of ranks. Return whether it has."""
-        fetches = marker.carry_over(self.fetches, self.batching and Batching(*self.batching), batching)
+        fetches = marker.carry_over(self.fetches, self.batching and Batching(*self.batching), batching, accumulation)
         if fetches is not None:
             self.fetches, self.last_batch, self.batching = fetches, 0, tuple(batching)
         return fetches is not None

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.adapters import declare
+from taskgraph.adapters import declare, declare_layout
 from taskgraph.adapters.arrays import Shard, declare_shard
 from taskgraph.state.register import register
 
@@ -79,9 +79,25 @@ def _restore_stepper(stepper: Any, state: dict[str, Any]) -> None:
         _restore_vector(stepper.getSolution(), state["solution"] if stepper.getSolution() else {})
 
 
+def _shard_of_stepper(stepper: Any) -> Shard | None:
+    """Return the place of a stepper's solution. The rest of its state, the clock, is the same on all ranks."""
+    shard = _shard_of_vector(stepper.getSolution()) if stepper else None
+    return shard and shard._replace(local=stepper)
+
+
+def _layout_of_stepper(stepper: Any) -> list[tuple[Any, Any]]:
+    """Return the rule for a stepper that gets its solution only from ``solve(u)``: it needs no more than its clock."""
+    from mpi4py import MPI
+
+    is_of_all = bool(stepper) and stepper.getComm().getSize() == MPI.COMM_WORLD.size
+    return [(stepper, "rank 0")] if is_of_all and not stepper.getSolution() else []
+
+
 register("petsc4py.PETSc.Vec", save=_save_vector, restore=_restore_vector, steps_only=True)
 declare_shard("petsc4py.PETSc.Vec", _shard_of_vector)
 register("petsc4py.PETSc.Mat", save=_save_matrix, restore=_restore_matrix, steps_only=True)
 register("petsc4py.PETSc.TS", save=_save_stepper, restore=_restore_stepper, steps_only=True)
+declare_shard("petsc4py.PETSc.TS", _shard_of_stepper)
+declare_layout("petsc4py.PETSc.TS", _layout_of_stepper)
 for _name in ("Object", "Comm", "Options"):
     declare(f"petsc4py.PETSc.{_name}", handle=True)

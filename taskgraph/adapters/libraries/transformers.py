@@ -65,7 +65,7 @@ class _Training:
         )
         self._marker = self._ending.enter_context(marker)
         step = next(marker, None)
-        self._epoch.carry_over(marker, self._batching)
+        self._epoch.carry_over(marker, self._batching, trainer.args.gradient_accumulation_steps)
         self._has_ended, self._is_fresh, self._is_behind = step is None, step == 0, True
 
     def run_epoch(self, plain: Callable[..., None], **call: Any) -> None:
@@ -140,12 +140,19 @@ def _layout(trainer: Any) -> Iterator[tuple[Any, Any]]:
     yield (trainer, "_tr_loss"), lambda losses: sum(one.to(losses[0].device) for one in losses) / len(losses)
     yield (trainer, "current_flos"), "sum"
     yield trainer.state.log_history, "rank 0"
+    yield (trainer.state, "stateful_callbacks"), "own"  # only the ranks that write a checkpoint update it
+    # These loaders are sharded for the old ranks. The next evaluation builds new ones.
+    yield (trainer.callback_handler, "eval_dataloader"), "anew"
+    yield (trainer, "_eval_dataloaders"), "anew"
     for callback in trainer.callback_handler.callbacks:
         if type(callback).__module__.startswith("transformers."):
             yield callback, "own"
 
 
 declare_layout("transformers.trainer.Trainer", _layout)
+# `save_pretrained` records the class and the dtype of the model in its configuration, but only on the rank that saves.
+declare_layout("transformers.configuration_utils.PreTrainedConfig", lambda config: [(config, "own")])
+declare_layout("transformers.generation.configuration_utils.GenerationConfig", lambda config: [(config, "own")])
 register(_Arguments, save=_Arguments.save, restore=_Arguments.restore)
 register("transformers.trainer.Trainer", protect=_protect)
 # A look into one of these imports hundreds of modules.

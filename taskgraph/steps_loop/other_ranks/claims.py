@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import json
-import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -12,28 +11,11 @@ from taskgraph.state.attributes import ATOMS
 from taskgraph.state.entries import Entry
 from taskgraph.state.kind import Shard
 from taskgraph.state.kinds import BASE
-from taskgraph.state.layouts import DeclaredRule, Rule, layout_of, shard_of
+from taskgraph.state.layouts import Adjustment, DeclaredRule, Rule, layout_of, shard_of
+from taskgraph.steps_loop.other_ranks.names import around, plain_name, root_of
 from taskgraph.steps_loop.other_ranks.old_state import OldState
 from taskgraph.steps_loop.other_ranks.slabs import Region, region_of, shape_of
 from taskgraph.steps_loop.other_ranks.table import Claim
-
-_SCOPE = re.compile(r"^global | of \w+( \(call \d+\))?")
-
-
-def plain_name(path: str) -> str:
-    """Return a path as the user writes it. A variable has the same name in the loops of all functions."""
-    return _SCOPE.sub("", path).replace('"', "'")
-
-
-def around(path: str) -> Iterator[str]:
-    """Yield the paths that a path lies within, the outermost one first, and then the path itself."""
-    yield from (path[:at] for at, letter in enumerate(path) if letter in ".[(" or path.startswith(" closure ", at))
-    yield path
-
-
-def root_of(path: str, roots: Container[str]) -> str | None:
-    """Return the outermost of some paths that a path lies within, or None."""
-    return next((one for one in around(path) if one in roots), None)
 
 
 def mean(values: list[Any]) -> Any:
@@ -87,7 +69,13 @@ class Claims:
             return Claim.RULE
         if self._own and root_of(path, self._own):
             return Claim.OWN
-        return Claim.SAME if path in self._same else Claim.NONE
+        if path in self._same:
+            return Claim.SAME
+        return Claim.OWN if self.is_private(path) else Claim.NONE
+
+    def is_private(self, path: str) -> bool:
+        """Return whether only a closure of a library leads to a value. The user cannot know what rule it needs."""
+        return bool(self._old.closures) and root_of(path, self._old.closures) is not None
 
     def ruling(self, path: str) -> str | None:
         """Return the path in `rules` that a value belongs to, or None."""
@@ -147,7 +135,10 @@ class Claims:
         slots = {(id(one.slot.holder), one.slot.key): path for path, one in entries.items() if one.slot.parent}
         replicated = []
         declared = (
-            (names, *pair) for names in self._names.values() for pair in layout_of(entries[names[0]].slot.value)
+            (names, where, rule)
+            for names in self._names.values()
+            for where, rule in layout_of(entries[names[0]].slot.value)
+            if not isinstance(rule, Adjustment)
         )
         for names, where, rule in declared:
             if type(where) is str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import re
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Any
@@ -10,23 +11,30 @@ from typing import Any
 import numpy as np
 
 from taskgraph.protocol.checkpoints import share_of, template_of
+from taskgraph.resume.edits import text_of
 from taskgraph.resume.marks import Mark
 from taskgraph.state import random_state
 from taskgraph.state.adapter import libraries
 from taskgraph.state.entries import Entry, LeftOut, Missing, Slot
-from taskgraph.state.kinds import is_data, kind_of
+from taskgraph.state.kinds import BASE, is_data, kind_of
 from taskgraph.state.layouts import Rule, Split, shard_of
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import StateUnpickler
+from taskgraph.state.register import SavedObject
 from taskgraph.state.walk import Unkeepable
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.other_ranks import evidence, slabs, streams
-from taskgraph.steps_loop.other_ranks.claims import Claims, plain_name
+from taskgraph.steps_loop.other_ranks.adjustments import prepare_adjustments
+from taskgraph.steps_loop.other_ranks.claims import Claims
+from taskgraph.steps_loop.other_ranks.differences import InitialDifference
 from taskgraph.steps_loop.other_ranks.evidence import Evidences
 from taskgraph.steps_loop.other_ranks.exchange import Pieces, combined
-from taskgraph.steps_loop.other_ranks.old_state import NewState, OldState, load
-from taskgraph.steps_loop.other_ranks.report import ConversionReport, Shapes
-from taskgraph.steps_loop.other_ranks.table import Drawn, Sort, ValueFate, decide
+from taskgraph.steps_loop.other_ranks.names import plain_name
+from taskgraph.steps_loop.other_ranks.old_state import NewState, OldState, Signature, load
+from taskgraph.steps_loop.other_ranks.proof import InitialArray, finding_for
+from taskgraph.steps_loop.other_ranks.registered import array_in, with_array
+from taskgraph.steps_loop.other_ranks.report import ConversionReport, Findings
+from taskgraph.steps_loop.other_ranks.table import Drawn, Sort, ValueFate, decide, starts_differently
 from taskgraph.steps_loop.variables import Variables
 
 _AS_MADE = ValueFate.AS_MADE, ValueFate.DRAWN, ValueFate.REFUSED
@@ -57,7 +65,7 @@ class Conversion:
         self._unequal: Collection[str] = ()
         self._seen: Evidences = {}
         self._fates: dict[str, ValueFate] = {}
-        self._forms: dict[int, dict[str, str]] = {}
+        self._initial_arrays: dict[int, dict[str, Signature]] = {}
 
     def run(self, mark_of: MarkReader, unread: Collection[str], drawn: Drawn, report: ConversionReport) -> Mark:
         """Restore the state, and return the mark of the template with the random numbers of this rank.
@@ -74,8 +82,16 @@ class Conversion:
         if unequal := self._meetings.allreduce(refused, set.union):  # most means need no copies of all old values
             self._unequal, self._pieces = unequal, Pieces(self._meetings, self._old, self._new)
             mark, template, claims = self._decide(mark_of, unread, drawn)
+        # The restore overwrites the initial values, so all that needs them comes first.
+        findings = self._check_splits(claims, report.known)
+        differing = [path for path, seen in self._seen.items() if starts_differently(seen)]
+        adjustments = prepare_adjustments((self._old, self._new), self._beginning, template, self._fates, differing)
         self._restore(mark, template, claims)
-        report.add(self._seen, self._fates, claims, self._state.entries(digests=False), self._shapes())
+        for path, adjust in adjustments:
+            report.add_note(path, adjust())
+        restored = self._state.entries(digests=False)
+        report.add_differences(self._differences(differing, template, restored))
+        report.add(self._seen, self._fates, claims, restored, findings)
         return mark._replace(random=streams.with_new_streams(mark.random, self._seeds()))
 
     def _decide(self, mark_of: MarkReader, unread: Collection[str], drawn: Drawn) -> tuple[Mark, OldState, Claims]:
@@ -107,7 +123,7 @@ class Conversion:
             if self._rank >= self._old:
                 return {}, old, claims
             self._pieces.add(rank, old, claims)
-            self._forms[rank] = {path: one.form for path, one in old.entries.items() if one.form.endswith(")")}
+            self._initial_arrays[rank] = _whole_arrays(old.began)
             seen = evidence.of_old_rank(old, rank, self._beginning, claims, unread)
         return seen | streams.of_old_rank(mark.random), old, claims
 
@@ -117,16 +133,44 @@ class Conversion:
         is_new = self._rank >= self._old
         return {path: streams.seed_for(self._rank, path, self._seen[path].saved) for path in paths if is_new}
 
-    def _shapes(self) -> Shapes:
-        """Return the forms that the refused arrays had on the old ranks, and have on the new ones."""
-        refused = [path for path, fate in self._fates.items() if fate is ValueFate.REFUSED]
-        if not refused:
+    def _check_splits(self, claims: Claims, known: Container[str]) -> Findings:
+        """Look for a split of each refused array, and check those that the user has given, except the `known` ones."""
+        refused = {path.removesuffix(BASE) for path, fate in self._fates.items() if fate is ValueFate.REFUSED}
+        own = {path: rule for path, rule in claims.rules.items() if isinstance(rule, Split)}
+        own = {path: rule for path, rule in own.items() if plain_name(path) not in known}
+        given = self._meetings.allreduce(own, lambda some, others: some | others)
+        if not (paths := sorted(refused | given.keys())):
             return {}
-        own = {rank: [forms.get(path, "") for path in refused] for rank, forms in self._forms.items()}
-        now = [one.form if (one := self._beginning.signature(path)) else "" for path in refused]
-        told = self._meetings.allgather((own, now))
-        old = [forms for _, forms in sorted(pair for some, _ in told for pair in some.items())]
-        return {path: ([one[at] for one in old], [one[at] for _, one in told]) for at, path in enumerate(refused)}
+        mine = {rank: [arrays.get(path) for path in paths] for rank, arrays in self._initial_arrays.items()}
+        old = self._meetings.allreduce(mine, lambda some, others: some | others)
+        findings = {}
+        for at, path in enumerate(paths):
+            signatures = [old[rank][at] for rank in range(self._old)]
+            array = InitialArray(self._meetings, signatures, self._beginning.entries.get(path))
+            if path in given:
+                found = (given[path], array.check(given[path])) if array.allows(given[path]) else None
+            else:
+                found = finding_for(array)
+            if found is not None:
+                findings[path] = found
+        return findings
+
+    def _differences(
+        self, paths: Iterable[str], old: OldState, restored: Mapping[str, Entry]
+    ) -> list[InitialDifference]:
+        """Describe the values that start differently, except those with a rule and those that no step reads."""
+        found = []
+        for path in paths:
+            fate, seen = self._fates[path], self._seen[path]
+            if fate in (ValueFate.BY_RULE, ValueFate.UNREAD) or path.endswith(BASE):
+                continue
+            difference = InitialDifference(path, is_restored=fate is not ValueFate.AS_MADE)
+            if seen.began.common is not None and seen.now.common is not None:
+                saved = text_of(restored[path]) if path in restored and fate is ValueFate.SAVED else ""
+                new = self._beginning.texts.get(path, "")
+                difference = difference._replace(old=old.initial_text(path), new=new, restored=saved)
+            found.append(difference)
+        return found
 
     # ---- the state of the template ----
 
@@ -151,12 +195,12 @@ class Conversion:
         for path, seed in self._seeds().items():
             if path in restored and (kind := restored[path].kind) is not None:
                 kind.seed(restored[path].slot.value, seed)
-        self._deal_arrays(claims, restored)
+        self._deal_arrays(template, claims, restored)
         self._combine_values(claims, restored)
         for path, entry in state.entries(digests=False).items():
             is_lost = isinstance(entry.slot.value, Missing) and not isinstance(entry.slot.value, LeftOut)
             if is_lost and self._fates.get(path) not in (ValueFate.UNREAD, *_AS_MADE):
-                raise Unkeepable(path, f"a part of the saved state, but rank {self._rank} does not make it")
+                raise Unkeepable(path, f"part of the saved state, but rank {self._rank} does not create it")
 
     def _is_made_anew(self, path: str, template: OldState, claims: Claims) -> bool:
         """Return whether this rank gets what its own code has made, and the template has something else."""
@@ -232,7 +276,7 @@ class Conversion:
 
     # ---- the values with a rule ----
 
-    def _deal_arrays(self, claims: Claims, restored: Mapping[str, Entry]) -> None:
+    def _deal_arrays(self, template: OldState, claims: Claims, restored: Mapping[str, Entry]) -> None:
         splits = {path: rule for path, rule in claims.rules.items() if isinstance(rule, Split)}
         entries = [(path, restored.get(path)) for path, rule in claims.rules.items() if isinstance(rule, tuple)]
         shards = {path: shard for path, one in entries if one and (shard := shard_of(one.slot.value, one.kind))}
@@ -249,7 +293,12 @@ class Conversion:
                     target = restored[path].slot.value
             kind = kind_of(target)
             assert kind is not None
-            kind.set_numbers(target, numbers)
+            if isinstance(saved := template.stand_in(target), SavedObject):
+                made_array = array_in(kind.borrow(target)[0])
+                assert made_array is not None
+                kind.fill(target, (with_array(saved.state, numbers.reshape(made_array.shape)),))
+            else:
+                kind.set_numbers(target, numbers)
 
     def _made_array(self, path: str, restored: Mapping[str, Entry]) -> tuple[object, np.ndarray[Any, Any]] | None:
         entry = self._target(path, restored)
@@ -267,7 +316,7 @@ class Conversion:
             value = combined(rule, values, self._rank)
             is_put = self._put(path, _in_place(self._target(path, restored), value), claims, entries)
             if not is_put and _in_place(entries[path], value) is not entries[path].slot.value:
-                raise Unkeepable(plain_name(path), "an item of a tuple: give the rule to the tuple")
+                raise Unkeepable(plain_name(path), "an item of a tuple: give the rule to the whole tuple")
 
     def _put(self, path: str, value: object, claims: Claims, restored: Mapping[str, Entry]) -> bool:
         """Let all names of a value refer to an object. Return False if its first one cannot."""
@@ -276,6 +325,13 @@ class Conversion:
         for alias in [alias for alias, root in claims.aliases.items() if root == path and alias in restored]:
             self._assign(restored[alias].slot, value, restored)
         return True
+
+
+def _whole_arrays(began: Mapping[str, Signature]) -> dict[str, Signature]:
+    """Return the signatures of the arrays that a rule can split. A view of a part of another array is not one."""
+    arrays = {path: one for path, one in began.items() if one.form.endswith(")")}
+    sizes = {path: math.prod(slabs.shape_in(one.form)) for path, one in arrays.items()}
+    return {path: one for path, one in arrays.items() if sizes.get(path + BASE, sizes[path]) == sizes[path]}
 
 
 def _in_place(made: Entry | None, value: Any) -> object:

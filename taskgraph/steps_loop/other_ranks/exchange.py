@@ -13,13 +13,17 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from taskgraph.state.digest import fingerprint
 from taskgraph.state.layouts import Rule, Split, shard_of
+from taskgraph.state.register import SavedObject
 from taskgraph.state.views import address_of
 from taskgraph.state.walk import Unkeepable
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.other_ranks import slabs
-from taskgraph.steps_loop.other_ranks.claims import Claims, plain_name
+from taskgraph.steps_loop.other_ranks.claims import Claims
+from taskgraph.steps_loop.other_ranks.names import plain_name
 from taskgraph.steps_loop.other_ranks.old_state import OldState
+from taskgraph.steps_loop.other_ranks.registered import with_array
 from taskgraph.steps_loop.other_ranks.slabs import Region, Shape
 
 
@@ -56,6 +60,7 @@ class Pieces:
         self._numbers: dict[str, dict[int, NDArray[Any]]] = {}
         self._places: dict[str, dict[int, Region | Shape]] = {}
         self._pickles: dict[str, dict[int, bytes]] = {}
+        self._rests: set[tuple[str, str]] = set()
 
     def add(self, rank: int, old: OldState, claims: Claims) -> None:
         """Keep what the rules need of an old rank. Raises Unkeepable."""
@@ -66,6 +71,8 @@ class Pieces:
                 assert shard is not None
                 if not old.lacks([shard.local]):
                     self._add_numbers(rank, path, old.numbers(shard.local), slabs.shape_of(rule))
+                if isinstance(saved := old.stand_in(shard.local), SavedObject):
+                    self._rests.add((path, repr(fingerprint({"": with_array(saved.state, None)}, ()))))
                 self._places.setdefault(path, {})[rank] = rule
             elif isinstance(rule, Split):
                 shape = slabs.shape_in(entry.form)
@@ -79,8 +86,8 @@ class Pieces:
         if numbers is None or (shape is not None and numbers.size != math.prod(shape)):
             raise Unkeepable(
                 plain_name(path),
-                "no array or tensor that can be split, or a view of a part of one. Give the rule to the array that "
-                "owns the memory, or give a function of the list of all old values",
+                "not an array or tensor, or only a view of part of one, so it cannot be split. Give the rule to the "
+                "array that owns the memory, or use a function that takes the list of all old values",
             )
         self._numbers.setdefault(path, {})[rank] = numbers if shape is None else numbers.reshape(shape)
         return numbers.shape
@@ -120,6 +127,10 @@ class Pieces:
         Unkeepable
             The parts of the old ranks do not make up those of the new ones.
         """
+        rests = collections.Counter(path for path, _ in self._meetings.allreduce(self._rests, set.union))
+        if unequal := sorted(path for path, count in rests.items() if count > 1):
+            why = "its state differs between the old ranks in more than its array. Give it a rule in other_ranks="
+            raise Unkeepable(plain_name(unequal[0]), f"impossible to redistribute: {why}")
         wanted = {path: numbers.shape for path, numbers in made.items()} | dict(regions)
         told = self._meetings.allgather((self._places, wanted, {path: [*some] for path, some in self._numbers.items()}))
         routes = {}
@@ -130,7 +141,7 @@ class Pieces:
                 route = self._route(splits.get(path), held, [some.get(path) for _, some, _ in told])
                 routes[path] = route._replace(unchanged=unchanged)
             except ValueError as error:
-                raise Unkeepable(plain_name(path), f"impossible to split anew: {error}") from None
+                raise Unkeepable(plain_name(path), f"impossible to redistribute: {error}") from None
         sent = [self._parts_for(rank, routes) for rank in range(self._new)]
         kept, sent[self._meetings.rank] = sent[self._meetings.rank], {}  # MPI would copy it
         received = [kept, *self._meetings.alltoall(sent)]
@@ -151,10 +162,12 @@ class Pieces:
         shapes = slabs.even_shapes(whole, self._new, split.axis, split.ghosts) if None in wanted else wanted
         new = slabs.slabs(shapes, split.axis, split.ghosts)
         if slabs.whole_of(new) != whole:
-            fitting = slabs.fitting_split(old, shapes)
+            advice = "Check that the code before the loop creates the same grid as before"
+            if fitting := slabs.fitting_splits(old, shapes):
+                advice = f"The shapes alone would fit {slabs.in_words(fitting[0])}: check how the program divides it"
             raise ValueError(
-                f"by {split} the old slabs make up {whole}, and the new ones {slabs.whole_of(new)}. "
-                + (f"They fit with {Split(*fitting)}" if fitting else "Let the code before the loop make all cells")
+                f"with {split} the old slabs form an array of shape {whole}, but the new ones form one of shape "
+                f"{slabs.whole_of(new)}. {advice}"
             )
         return _Route(regions, slabs.without_ghosts(regions, split.axis, split.ghosts), new)
 
@@ -178,7 +191,7 @@ class Pieces:
             if sent is not None and (region := slabs.common(sent, wanted)) is not None:
                 parts.append((region, made.reshape(joined.shape)[slabs.index_of(region, wanted)]))
         if sum(numbers.size for _, numbers in parts) != joined.size:
-            raise Unkeepable(plain_name(path), "impossible to split anew: the old shards do not make up the new ones")
+            raise Unkeepable(plain_name(path), "impossible to redistribute: the old shards do not cover the new ones")
         for region, numbers in parts:
             if numbers.size:
                 joined[slabs.index_of(region, wanted)] = numbers

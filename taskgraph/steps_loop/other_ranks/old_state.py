@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph.resume.edits import Start
+from taskgraph.resume.edits import Start, text_of
 from taskgraph.resume.marks import Mark
 from taskgraph.state.adapter import libraries
 from taskgraph.state.attributes import ATOMS
@@ -31,7 +31,8 @@ from taskgraph.state.register import SavedObject
 from taskgraph.state.reopened import FILE_TO_WRITE
 from taskgraph.state.snapshot import SavedState, content_at
 from taskgraph.state.views import base_of
-from taskgraph.state.walk import Unkeepable
+from taskgraph.state.walk import CELL, Unkeepable
+from taskgraph.steps_loop.other_ranks.registered import array_in
 from taskgraph.steps_loop.other_ranks.slabs import shape_in
 from taskgraph.steps_loop.variables import Variables
 
@@ -58,11 +59,14 @@ class NewState:
     ----------
     state, objects, entries
         Its state, the objects in that, and its values.
+    texts
+        The values that are short enough to print, by path. A restore changes those in `entries`.
     """
 
     def __init__(self, state: Variables) -> None:
         self.state, self.objects, self.entries = state, state.objects(), state.entries()
         self.paths = {id(value): path for path, value in state.known().items()}
+        self.texts = {path: text for path, entry in self.entries.items() if (text := text_of(entry))}
         self._alike = {_pattern(path): value for path, (value, kind) in self.objects.items() if kind is OBJECT}
 
     def signature(self, path: str) -> Signature | None:
@@ -91,6 +95,8 @@ class OldState:
         The paths of the objects that its loop began with, by the ids of those that take their places here.
     stored
         The paths of those objects whose content is in the checkpoint.
+    closures
+        The paths of the variables in the closures of libraries.
     """
 
     def __init__(self, beginning: NewState, mark: Mark) -> None:
@@ -103,6 +109,7 @@ class OldState:
         self._first_names: dict[int, str] = {}
         self._saved = load(beginning.state, mark, self._blank)
         self.stored = {path for path, _ in self._saved.contents}
+        self.closures = {slot.path for slot in beginning.state.enclosed() if not slot.parent}
         self.entries: dict[str, Entry] = {}
         self.paths: dict[int, str] = {}
 
@@ -121,7 +128,8 @@ class OldState:
 
     def _blank(self, path: str) -> object:
         if path not in self._blanks:
-            self._blanks[path] = self._beginning.blank(path, self.began[path].form if path in self.began else "")
+            began = self.began.get(self._entry_of(path))
+            self._blanks[path] = self._beginning.blank(path, began.form if began else "")
         return self._blanks[path]
 
     def _take(self, path: str, content: Any) -> bool:
@@ -142,8 +150,23 @@ class OldState:
         self._unreadable[path] = _digest_of_pickle(content)
         return False
 
-    def has_other_shape(self, path: str) -> bool:
-        """Return whether the loop begins with a value of another form on this rank than it did on the old one."""
+    def _entry_of(self, origin: str) -> str:
+        """Return the path of the entry for an object, given the path by which the saved state refers to it.
+
+        The two are the same except in a closure, where they are swapped. There ``f closure x`` is the entry of the
+        cell and the path of the object in it, and ``f closure x (cell)`` is the reverse.
+        """
+        if origin.endswith(CELL):
+            return origin.removesuffix(CELL)
+        return origin + CELL if origin + CELL in self.began else origin
+
+    def initial_text(self, path: str) -> str:
+        """Return the initial value of an entry as text, or an empty one if it was not short."""
+        return (self.start.values or {}).get(path, (0, "", ""))[2]
+
+    def has_other_shape(self, origin: str) -> bool:
+        """Return whether an object has another form on this rank than it had when the old rank's loop began."""
+        path = self._entry_of(origin)
         then, now = self.began.get(path), self._beginning.signature(path)
         return then is not None and now is not None and then.form != now.form
 
@@ -173,11 +196,13 @@ class OldState:
 
     def _as_saved(self, entry: Entry) -> Entry:
         """Correct the entry of an object that does not have the content of the old rank."""
-        path = self.paths.get(id(entry.slot.value))
-        if path in self.began and (path not in self.stored or path in self._unreadable):
-            return entry._replace(digest=self._unreadable.get(path, self.began[path][0]), form=self.began[path].form)
-        if path in self.began and isinstance(self.stand_in(entry.slot.value), SavedObject):
-            return entry._replace(form=self.began[path].form)
+        origin = self.paths.get(id(entry.slot.value))
+        if origin is None or (began := self.began.get(self._entry_of(origin))) is None:
+            return entry
+        if origin not in self.stored or origin in self._unreadable:
+            return entry._replace(digest=self._unreadable.get(origin, began.digest), form=began.form)
+        if isinstance(self.stand_in(entry.slot.value), SavedObject):
+            return entry._replace(form=began.form)
         return entry
 
     def stand_in(self, value: Any) -> Any:
@@ -191,6 +216,8 @@ class OldState:
     def numbers(self, value: Any) -> np.ndarray[Any, Any] | None:
         """Return the saved numbers of an array or a tensor. None: the checkpoint does not have them."""
         path, saved = self.paths.get(id(value)), self.stand_in(value)
+        if isinstance(saved, SavedObject):
+            return array_in(saved.state)
         if path is not None and saved is value:
             saved = self._reshaped(path, value)
         kind = None if saved is None else kind_of(saved)
@@ -201,7 +228,7 @@ class OldState:
         base = base_of(view) if isinstance(view, np.ndarray) else None
         if base is None or not (view.flags.c_contiguous and (view.size, view.dtype) == (base.size, base.dtype)):
             return None
-        shape = shape_in(self.began[path].form)
+        shape = shape_in(self.began[self._entry_of(path)].form)
         saved = self._detached.get(id(base))
         return saved.reshape(shape) if isinstance(saved, np.ndarray) and saved.size == np.prod(shape) else None
 
@@ -233,9 +260,9 @@ class OldState:
             return reshaped
         is_filled = origin in self.stored and origin not in self._unreadable and not isinstance(value, _Unknown)
         is_view = isinstance(value, np.ndarray) and base_of(value) is not None
-        if is_filled or (origin not in self.stored and not is_view and not self.begins_otherwise(origin)):
+        if is_filled or not (origin in self.stored or is_view or self.begins_otherwise(self._entry_of(origin))):
             return value
-        raise Unkeepable(path, "made before the loop, and cannot be made again from the checkpoint alone")
+        raise Unkeepable(path, "created before the loop, and cannot be rebuilt from the checkpoint alone")
 
     def begins_otherwise(self, path: str) -> bool:
         """Return whether the loop begins with another value on this rank than it did on the old one."""

@@ -6,10 +6,13 @@ import itertools
 import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
+
+from taskgraph.state.layouts import Split
 
 Axis: TypeAlias = "range | NDArray[np.intp]"
 """Indices along one axis of the whole. A range counts by 1."""
@@ -17,7 +20,7 @@ Region: TypeAlias = "tuple[Axis, ...]"
 Shape: TypeAlias = tuple[int, ...]
 
 MOST_GHOSTS = 8
-"""`fitting_split` tries up to so many layers."""
+"""`fitting_splits` tries up to this many ghost layers."""
 
 
 def region_of(indices: Sequence[Sequence[Sequence[int]]]) -> Region:
@@ -53,9 +56,9 @@ def slabs(shapes: Sequence[Shape], axis: int, ghosts: int) -> list[Region]:
         raise ValueError(f"it has no axis {axis}")
     axis %= len(shapes[0])
     if len({(shape[:axis], shape[axis + 1 :]) for shape in shapes}) > 1:
-        raise ValueError("the ranks differ along another axis too")
+        raise ValueError("its shape also differs between ranks along another axis")
     if any(shape[axis] < ghosts * ((at > 0) + (at < len(shapes) - 1)) for at, shape in enumerate(shapes)):
-        raise ValueError("a rank has fewer layers than ghost cells")
+        raise ValueError("a rank has fewer layers than ghost layers")
     starts = itertools.accumulate((shape[axis] - 2 * ghosts for shape in shapes), initial=0)
     return [
         tuple(range(start, start + length) if at == axis else range(length) for at, length in enumerate(shape))
@@ -92,16 +95,20 @@ def even_shapes(whole: Shape, ranks: int, axis: int, ghosts: int) -> list[Shape]
     return [(*whole[:axis], each + (rank < rest) + 2 * ghosts, *whole[axis + 1 :]) for rank in range(ranks)]
 
 
-def fitting_split(old: Sequence[Shape], new: Sequence[Shape]) -> tuple[int, int] | None:
-    """Return the axis and the ghost cells with which old and new slabs make up one array, if only one pair does."""
+def fitting_splits(old: Sequence[Shape], new: Sequence[Shape]) -> list[Split]:
+    """Return the splits by which the old and the new slabs add up to the same shape. That is no proof of any."""
     fitting = []
     for axis, ghosts in itertools.product(range(len(old[0])), range(MOST_GHOSTS + 1)):
-        try:
-            is_same = whole_of(slabs(old, axis, ghosts)) == whole_of(slabs(new, axis, ghosts))
-        except ValueError:
-            continue
-        fitting += [(axis, ghosts)] * is_same
-    return fitting[0] if len(fitting) == 1 else None
+        with suppress(ValueError):
+            if whole_of(slabs(old, axis, ghosts)) == whole_of(slabs(new, axis, ghosts)):
+                fitting.append(Split(axis, ghosts))
+    return fitting
+
+
+def in_words(split: Split) -> str:
+    """Describe a split in a form that nobody can mistake for a rule to paste."""
+    ghosts = f" with {split.ghosts} ghost layer{'' if split.ghosts == 1 else 's'}" if split.ghosts else ""
+    return f"slabs along axis {split.axis}{ghosts}"
 
 
 def common(first: Region, second: Region) -> Region | None:

@@ -167,6 +167,16 @@ def decide(seen: ValueEvidence, old: int, new: int, drawn: Drawn = None) -> Valu
     return ValueFate.REFUSED
 
 
+def starts_differently(seen: ValueEvidence) -> bool:
+    """Return whether the initial value on the new ranks differs from that on the old ones.
+
+    Clock readings, files and generators are left out, since they differ by nature.
+    """
+    if not (seen.began.ranks and seen.now.ranks) or seen.sort in (Sort.REFERENCE, Sort.TIME, Sort.FILE, Sort.GENERATOR):
+        return False
+    return seen.now.common is None or seen.now.common != seen.began.common
+
+
 def _unchanged(seen: ValueEvidence, drawn: Drawn) -> ValueFate:
     """Decide a value that was the same on all old ranks, and begins otherwise now."""
     is_data = seen.sort in (Sort.DATA, Sort.CONTAINER) and seen.began.ranks and seen.now.ranks

@@ -17,7 +17,7 @@ from taskgraph.protocol.checkpoints import Name, template_of
 from taskgraph.resume.edits import Start
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.outline import read_mark
-from taskgraph.resume.position import Batching, carried_over, least_batching
+from taskgraph.resume.position import Batching, carried_over, how_to_keep_batch, least_batching
 from taskgraph.resume.provenance import Edit
 from taskgraph.resume.task_state import TaskState
 from taskgraph.state.layouts import Rule
@@ -57,12 +57,12 @@ class OtherRanks:
         self._store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
         name = Name(*edit.of_other_ranks)
         if (manifest := ask(self._store, lambda: self._store.manifest(name))) is None:
-            raise CheckpointError(f"{self._store.url} no longer has checkpoint {name}, which the job was resuming from")
+            raise CheckpointError(f"{self._store.url} no longer has checkpoint {name}, from which the job was resuming")
         self._manifest, self._edit, self._meetings, self._rules = manifest, edit, meetings, rules
         self._old, self._new = manifest.num_tasks, config.num_tasks
         self._report = ConversionReport(self._old, self._new)
         self._positions: list[str] = []
-        self._batches: tuple[int, int] | None = None
+        self._batches: tuple[int, int, int | None] | None = None
         self._arrived_at = math.inf
         self.has_refused = False
 
@@ -72,15 +72,16 @@ class OtherRanks:
         own = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
         if not edit.is_forced and (inputs := self._meetings.allreduce(own, lambda some, others: some or others)):
             self._refuse(
-                f"the checkpoint is of another number of ranks, and perhaps of another case: {'; '.join(inputs)}. Give "
-                "this job another name=, or go on with the new values by resume='changed'"
+                f"the checkpoint was written by another number of ranks, and may belong to another case: "
+                f"{'; '.join(inputs)}. Give this job another name=, or accept the new values with resume='changed'"
             )
 
     def restore(self, state: Variables, mark: Mark, place: int, unread: Collection[str], drawn: Drawn) -> Mark:
         """Restore a loop, given the mark of the template and how many loops come before it. Return the new mark."""
         if Start.decode(mark.start).values is None:
             self._refuse(
-                f"the checkpoint has format 2, which only {self._old} ranks can resume from: do that, and stop again"
+                f"the checkpoint has the older format 2, which can only be resumed on {self._old} ranks. Do that once "
+                "and stop the job, so that it writes a checkpoint in the current format"
             )
 
         def choose(saved: TaskState) -> Mark:
@@ -95,7 +96,7 @@ class OtherRanks:
 
         conversion = Conversion(state, self._meetings, self._old, self._new, self._rules)
         mark = conversion.run(mark_of, unread, drawn, self._report)
-        if mark.step is None:  # the code behind a loop that has ended would work with what it has got
+        if mark.step is None:  # the loop had ended, and the code after it must not run with refused values
             self._refuse_values()
         return mark
 
@@ -105,25 +106,26 @@ class OtherRanks:
             return mark._replace(steps=items.length)
         if (now := items.batching()) is None:
             if None not in (mark.steps, items.length) and mark.steps != items.length:
-                self._positions.append(f"{mark.loop} has {items.length} steps, and had {mark.steps}")
+                self._positions.append(f"{mark.loop} now has {items.length} steps instead of {mark.steps}")
             return mark
         recorded = Start.decode(mark.start).batching
         then = least_batching(now, mark.steps, self._old) if recorded is None else Batching(*recorded)
         step = self.carry(mark.step, then, now, is_exact=recorded is not None)
         return mark._replace(step=step, steps=items.length, items=items.first_place(mark.items), last_item=0)
 
-    def carry(self, step: int, then: Batching | None, now: Batching, *, is_exact: bool = True) -> int:
-        """Return the step at which an epoch goes on. `say` tells the user."""
+    def carry(
+        self, step: int, then: Batching | None, now: Batching, accumulation: int | None = None, *, is_exact: bool = True
+    ) -> int:
+        """Return the step at which an epoch continues, given how many batches a step takes. `say` tells the user."""
         position = carried_over(step, then, now)
         if position.why_again:
-            self._positions.append(f"the epoch begins again, since {position.why_again}")
-        elif step and is_exact:
-            count = f"{position.repeated or 'no'} sample{'s come' if position.repeated != 1 else ' comes'}"
-            self._positions.append(f"the epoch goes on with batch {position.step}: none is skipped, and {count} again")
+            self._positions.append(f"restarting the epoch, because {position.why_again}")
         elif step:
-            self._positions.append(f"the epoch goes on with batch {position.step}: some samples may come again")
+            count = "1 sample is" if position.repeated == 1 else f"{position.repeated or 'no'} samples are"
+            outcome = f"{count} repeated" if is_exact else "some samples may be repeated"
+            self._positions.append(f"resuming the epoch at batch {position.step}: {outcome}, and none are skipped")
         if is_exact and then is not None and then.samples and now.samples and then.samples != now.samples:
-            self._batches = then.samples, now.samples
+            self._batches = then.samples, now.samples, accumulation
         return position.step
 
     def has_just_arrived(self, beats: int) -> bool:
@@ -149,9 +151,14 @@ class OtherRanks:
     def say(self) -> None:
         """Say where the epochs go on that have not been told of yet."""
         if self._batches is not None:
-            schedules = " and ".join(self._report.schedules)
-            follows = f". The schedule of {schedules} counts steps, so it no longer fits the samples" * bool(schedules)
-            self._positions.append(f"the global batch is {self._batches[1]}, and was {self._batches[0]}{follows}")
+            old, new, accumulation = self._batches
+            sentences = [f"the global batch size has changed from {old} to {new}"]
+            if schedules := " and ".join(self._report.schedules):
+                sentences += [
+                    f"The schedule in {schedules} counts steps, so the learning rate jumps if its length is computed "
+                    "from the number of batches"
+                ]
+            self._positions.append(". ".join([*sentences, how_to_keep_batch(old, new, self._new, accumulation)]))
         for text in self._positions if self._meetings.rank == 0 else ():
             say(text)
         self._positions, self._batches = [], None

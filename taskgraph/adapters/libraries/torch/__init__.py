@@ -20,6 +20,7 @@ from taskgraph.adapters import (
     when_steps_begin,
 )
 from taskgraph.adapters.arrays import register_arrays
+from taskgraph.adapters.libraries._schedules import layout_of_schedule
 from taskgraph.adapters.libraries.torch import accelerators, cursor, saving, workers
 from taskgraph.adapters.libraries.torch.distributed import (
     DistributedTensor,
@@ -127,7 +128,7 @@ declare(lambda cls: cls.__module__ in ("torch._C._distributed_c10d", "torch.dist
 declare_layout("torch.nn.parallel.DistributedDataParallel", layout_of_replicated)
 declare_layout("torch.distributed.fsdp.FSDPModule", lambda model: [(model, "same")])
 declare_layout("torch.optim.Optimizer", lambda optimizer: [(optimizer, "same")])
-declare_layout("torch.optim.lr_scheduler.LRScheduler", lambda schedule: [(schedule, "schedule")])
+declare_layout("torch.optim.lr_scheduler.LRScheduler", layout_of_schedule)
 declare_layout("torch.amp.GradScaler", lambda scaler: [(scaler, "same")])
 declare_layout("torch.utils.data.DistributedSampler", lambda sampler: [((sampler, "epoch"), "same")])
 
