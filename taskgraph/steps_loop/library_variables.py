@@ -112,7 +112,7 @@ class LibraryVariables:
             if is_state is not None:
                 del self._watched[path]
             if is_state:
-                yield _gap(path)
+                yield _gap(path, _value_of(variable.value))
 
     def _is_state(self, variable: SearchResult, changes: Collection[str]) -> bool | None:
         """Return whether a variable with some kinds of changes matters to later steps. None: that is not clear yet."""
@@ -198,15 +198,31 @@ def _registered(package: str) -> set[str]:
     return {one.path for one in found} | {one.name for one in libraries.globals.values()}
 
 
-def _gap(path: str) -> Gap:
-    """Return the gap of a variable, with the lines that save it if it can be written as an expression."""
+def _gap(path: str, value: object) -> Gap:
+    """Return the gap of a variable, with the line that saves it if there is one that is sure to be right.
+
+    `taskgraph.register_global` restores copies. So the line must not save objects that other variables refer to, such
+    as a model that is the key of its counter.
+    """
     owner, _, name = path.rpartition(".")
-    save = "Save it with tg.register_global, under this name"
+    functions = None
     if name in getattr(imported(owner), "__dict__", ()):
-        save = (
-            f"Before the loop, import {path.partition('.')[0]} and write\n"
-            f'    tg.register_global("{path}", save=lambda: {path}, '
-            f'restore=lambda value: setattr({owner}, "{name}", value))\n '
-        )
+        if _is_plain(value):
+            functions = f'save=lambda: {path}, restore=lambda value: setattr({owner}, "{name}", value)'
+        elif isinstance(value, dict) and _is_plain(list(value.values())):
+            restore = f"{path}.update(zip(list({path}), values, strict=True))"
+            functions = f"save=lambda: list({path}.values()), restore=lambda values: {restore}"
+    save = "Save its numbers with tg.register_global,"
+    if functions is not None:
+        line = f'tg.register_global("{path}", {functions})'
+        save = f"Before the loop, import {path.partition('.')[0]} and write\n    {line}\n "
     remedy = f'{save} or, if the result does not depend on it, give the loop scratch=["{path}"]'
     return Gap(path, "a variable of a library that the steps change, and a resume would reset it", remedy)
+
+
+def _is_plain(value: object, depth: int = 3) -> bool:
+    """Return whether a copy of a value is as good as the value."""
+    if isinstance(value, dict | list | tuple | collections.deque):
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        return depth > 0 and all(_is_plain(one, depth - 1) for one in items)
+    return isinstance(value, (int, float, str, bytes, type(None), itertools.count, *GENERATOR_TYPES))
