@@ -342,5 +342,4 @@ def _srun(where: Where) -> str:
 
 def _passed_on(environ: Mapping[str, str]) -> list[str]:
     of_host = {"CUDA_VISIBLE_DEVICES"} if environ.keys() & {"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"} else set()
-    of_check = {"LD_PRELOAD", "TG_OUTER_JOURNAL"} if "TG_OUTER_JOURNAL" in environ else set()  # see `files_as_found`
-    return sorted(name for name in environ.keys() - of_host if _PASSED_ON.fullmatch(name) or name in of_check)
+    return sorted(name for name in environ.keys() - of_host if _PASSED_ON.fullmatch(name))
