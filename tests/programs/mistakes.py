@@ -126,7 +126,8 @@ def build(task_id):
     return None if MISTAKE == "no task" else Player()
 
 
-job = tg.Job("mistakes", 3, epochs=6)
+# Snapshots of state with save= are paced, and these mistakes have to be met in their epoch.
+job = tg.Job("mistakes", 3, epochs=6, **({"protect_every": 1} if MISTAKE.startswith("save") else {}))
 job.set_task_builder(build)
 status = job.start()
 if MISTAKE == "none":
