@@ -289,7 +289,9 @@ class Config:
         self._bound("checkpoint_timeout_s", 0, 86400)
         self._check_checkpoints()
         if self.record is not None and (not isinstance(self.record, str) or not self.record):
-            raise UsageError(f"record={self.record!r} is not a place: give a file such as 'run.json', or a directory")
+            raise UsageError(
+                f"record={self.record!r} is not a location: give a file such as 'run.json', or a directory"
+            )
         if self.record is not None and not self.watch:
             raise UsageError(f"record={self.record!r} needs watch=1: a job that is not watched has no record")
         for option, allowed in _CHOICES.items():
@@ -329,8 +331,8 @@ class Config:
             self._bound("checkpoint_every", 1, 2**31 - 1)
             if self.checkpoint_every % (self.snapshot_grid or 1):
                 raise UsageError(
-                    f"checkpoint_every={self.checkpoint_every} is no multiple of protect_every={self.protect_every}: "
-                    "a checkpoint consists of snapshots of the protected state"
+                    f"checkpoint_every={self.checkpoint_every} is not a multiple of "
+                    f"protect_every={self.protect_every}: a checkpoint consists of snapshots of the protected state"
                 )
         if self.resume == "require" and self.checkpoint is None:
             raise UsageError("resume='require' needs a checkpoint to resume from: set checkpoint= to its URL")

@@ -148,7 +148,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     instead = "give inputs= with the arguments that must stay the same, without those that may change, "
     raise UsageError(
         f"{there} was written by a job with other options: {differs}. Use the same options to resume from it, "
-        f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, go on with the new inputs by "
+        f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, accept the new inputs with "
         "resume='changed', or start from scratch with resume='never', which abandons the old state"
     )
 
@@ -161,7 +161,8 @@ def _compare_command_lines(manifest: Manifest, config: Config) -> None:
     message = (
         f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r} when checkpoint {manifest.name} of "
         f"job {config.name!r} was written. If this is another case, give it another name=, or start from scratch with "
-        "resume='never'. If it is the same, say so by resume='changed', or give inputs= with what must stay the same"
+        "resume='never'. If it is the same, confirm that with resume='changed', or give inputs= with what must stay "
+        "the same"
     )
     if config.strict:
         raise UsageError(f"the job is strict, and does not resume: {message}")
@@ -173,7 +174,7 @@ def _start_finished_job(store: CheckpointStore, config: Config) -> None:
     if config.needs.calls_engine:  # its program would have ended by now, had it found the final state
         raise UsageError(
             f"job {config.name!r} has finished, but {store.url} has no checkpoint of it that can be read. "
-            "resume='idempotent' keeps its results: give this job another name=, or replace it by resume='auto'"
+            "resume='idempotent' keeps its results: give this job another name=, or replace it with resume='auto'"
         )
     log.warning(
         "job %r starts from the beginning, although it has finished: resume='idempotent' skips only a whole program "
@@ -223,7 +224,9 @@ def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ..
 
     limit_s = LIST_S + sum(manifest.sizes[task] for task in tasks) / _SLOWEST
     try:
-        return store.patiently(lambda: within(limit_s, read, f"{store.url} has not given the files of {manifest.name}"))
+        return store.patiently(
+            lambda: within(limit_s, read, f"{store.url} did not deliver the files of {manifest.name}")
+        )
     except CheckpointDamaged as error:
         return str(error)
 

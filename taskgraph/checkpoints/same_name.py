@@ -113,8 +113,9 @@ class JobNumber:
         self._jobs.surveys.pop(self._number, None)
         if not equal and self._position in self._used and self._position in (manifests or ()) and not share.start:
             log.warning(
-                "job %r starts from the beginning as %r: its tasks begin otherwise than those of the shorter job "
-                "before it. To go on from that one, let the builder and init make the same values, and seed them",
+                "job %r starts from the beginning as %r: its tasks have other initial values than those of the "
+                "earlier, shorter job. To continue that job, let the builder and init make the same values, and seed "
+                "them",
                 self._given.name,
                 self.config.name,
             )

@@ -77,7 +77,7 @@ class CheckpointSchedule:
         self.failures += 1
         wait_s = min(_FIRST_WAIT_S * 2.0 ** (self.failures - 1), LIMIT_S)
         log.warning(
-            "NO CHECKPOINT of snapshot %s: %s. The job goes on%s; the newest complete checkpoint is %s; the next "
+            "NO CHECKPOINT of snapshot %s: %s. The job continues%s; the newest complete checkpoint is %s; the next "
             "attempt is in %.0f s",
             boundary,
             why,

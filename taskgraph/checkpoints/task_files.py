@@ -157,9 +157,9 @@ class CheckpointReader:
         self._has_warned = bool(differing)
         if differing and is_first_on_host(f"{self._store.job} {name}"):
             log.warning(
-                "job %r goes on from checkpoint %s, although task %d began with other values there: %s. That is to be "
-                "expected after an edit, or without a seed. If this is another case, give it another name=, or start "
-                "from scratch with resume='never'",
+                "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is to "
+                "be expected after an edit, or without a seed. If this is another case, give it another name=, or "
+                "start from scratch with resume='never'",
                 self._store.job,
                 name,
                 replica.id,

@@ -76,7 +76,7 @@ def dtype_of(described: Any) -> np.dtype[Any]:
     try:
         dtype: np.dtype[Any] = np.lib.format.descr_to_dtype(_with_tuples(described))
     except (TypeError, ValueError) as error:
-        raise CheckpointDamaged(f"{described!r} is no type of an array") from error
+        raise CheckpointDamaged(f"{described!r} is not a dtype") from error
     if dtype.hasobject:
         raise CheckpointDamaged(f"an array of {described!r} would refer to objects")
     return dtype

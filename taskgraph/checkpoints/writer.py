@@ -271,7 +271,7 @@ class CheckpointThread:
             try:
                 wait_s = self.run_once()
             except Exception:  # an error here must not end the job
-                log.exception("internal error while writing checkpoints; the job goes on")
+                log.exception("internal error while writing checkpoints; the job continues")
                 self._rounds.gate.open()
                 wait_s = 60.0
         if self._finished and self._decision is not None:

@@ -26,7 +26,7 @@ def _read_memory(ctx: click.Context, param: click.Parameter, value: str | None) 
     if value is None:
         return None
     if (match := _MEMORY.fullmatch(value.strip().lower())) is None:
-        raise click.BadParameter(f"{value!r} is not a size: write such as 64G or 500M")
+        raise click.BadParameter(f"{value!r} is not a size: write something like 64G or 500M")
     return int(match[3]) if match[3] else math.ceil(float(match[1]) * 1024.0 ** ("kmgt".index(match[2]) - 1))
 
 
@@ -56,7 +56,7 @@ _OPTIONS = [
         default="1:00:00",
         show_default=True,
         callback=read_time_limit,
-        help="Time limit: minutes, or such as 2h.",
+        help="Time limit: minutes, or a time such as 2h.",
     ),
     click.option(
         "--warn",
@@ -65,7 +65,7 @@ _OPTIONS = [
         show_default=True,
         type=Seconds(5),
         callback=lambda ctx, param, seconds: math.ceil(seconds),
-        help="How long before the time limit the job starts to write a checkpoint: seconds, or such as 10m.",
+        help="How long before the time limit the job starts to write a checkpoint: seconds, or a time such as 10m.",
     ),
     click.option("--partition", "--queue", callback=_WORD, help="Partition or queue to submit to."),
     click.option("--account", callback=_WORD, help="Account or project to charge."),
@@ -143,7 +143,9 @@ def _refuse_what_is_slurms(request: BatchRequest) -> None:
             f"--gpus {request.gpus}: each PBS has its own name for the type. Give the number, and edit the script"
         )
     for directive in (one for one in request.directives if one.startswith("--")):
-        raise click.UsageError(f"{directive!r} is no option of qsub: write such as --directive='-l place=scatter:excl'")
+        raise click.UsageError(
+            f"{directive!r} is not an option of qsub: write something like --directive='-l place=scatter:excl'"
+        )
 
 
 def job_name(words: Sequence[str]) -> str:

@@ -243,7 +243,7 @@ def _stores(url: str, job: str | None) -> list[CheckpointStore]:
     if job is not None and not stores[0].names():
         raise CheckpointError(f"{url} has no checkpoints of job {job!r}: see taskgraph checkpoint list {url}")
     if not stores:
-        raise CheckpointError(f"{url} has no checkpoints: none is written yet, or checkpoint= has named another place")
+        raise CheckpointError(f"{url} has no checkpoints: none is written yet, or checkpoint= named another location")
     return stores
 
 

@@ -31,7 +31,7 @@ _TIMEOUT = click.option(
     default="15m",
     show_default=True,
     type=Seconds(),
-    help="How long to wait. Seconds, or such as 10m.",
+    help="How long to wait. Seconds, or a time such as 10m.",
 )
 
 
@@ -124,7 +124,7 @@ def _waiting(job: Found, verb: Verb, timeout_s: float) -> Iterator[float]:
                 ask_at = now + WATCHED_S / 2
                 job.ask_for_news()
             if (failure := job.record.checkpoint_failure) is not None and failure.at >= asked_at:
-                raise click.ClickException(f"{name} goes on without that checkpoint: {printable(failure.text)}")
+                raise click.ClickException(f"{name} continues without that checkpoint: {printable(failure.text)}")
             if now > until:
                 raise click.ClickException(
                     f"{name} has no checkpoint after {duration(timeout_s)}, and still tries: 'taskgraph top' shows "

@@ -23,8 +23,8 @@ from taskgraph.watch.record_place import RECORD, RecordPlace
 
 JOB = click.argument("job", required=False)
 JOB_HELP = (
-    "JOB is the name of a job that runs on this machine, the place of its checkpoints, or its record. Default: the "
-    "jobs of this machine, and those at TASKGRAPH_CHECKPOINT and TASKGRAPH_RECORD."
+    "JOB is the name of a job that runs on this machine, the location of its checkpoints, or its record. Default: "
+    "the jobs of this machine, and those at TASKGRAPH_CHECKPOINT and TASKGRAPH_RECORD."
 )
 
 POLL_S = 0.2
@@ -163,9 +163,9 @@ def find_jobs(text: str | None) -> list[Found]:
         return named
     others = f"; these are known: {_listed(usual)}" if usual else ""
     raise click.ClickException(
-        f"{text!r} is no job of yours on this machine, and no place with the record of one{others}. From another "
-        "machine, or after a stop, name the place of its checkpoints. A job that has finished has a record only with "
-        "--record"
+        f"{text!r} is neither one of your jobs on this machine nor a location with a job's record{others}. From "
+        "another machine, or after a stop, give the location of its checkpoints. A job that has finished has a "
+        "record only with --record"
     )
 
 
@@ -181,7 +181,7 @@ def find_job(text: str | None, *, running: bool = False) -> Found:
     jobs = [one for one in jobs if one.runs and one.age_s < DEAD_S] or jobs
     if not jobs:
         raise click.ClickException(
-            "no job of yours runs on this machine: name the place of its checkpoints, or the file of its record"
+            "no job of yours runs on this machine: give the location of its checkpoints, or the file of its record"
         )
     if len(jobs) > 1:
         raise click.ClickException(f"there are several jobs, so name one: {_listed(jobs)}")

@@ -51,13 +51,13 @@ def _read_by(read: Callable[[str], T]) -> Callable[[click.Context, click.Paramet
 
 def _existing(text: str) -> str:
     if len(text) > 253 or not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", text):
-        raise UsageError(f"{text!r} is not the name of an object of Kubernetes: those have a-z, 0-9, '-' and '.'")
+        raise UsageError(f"{text!r} is not a valid Kubernetes name: those have a-z, 0-9, '-' and '.'")
     return text
 
 
 def _image(text: str) -> str:
     if not re.fullmatch(r"\S+", text):
-        raise UsageError(f"{text!r} is not the name of an image: write such as registry.example.com/me/fit:1")
+        raise UsageError(f"{text!r} is not the name of an image: write something like registry.example.com/me/fit:1")
     return text
 
 
@@ -122,7 +122,7 @@ def kubernetes() -> None:
 @_option("--node-selector", "LABEL=VALUE", _pair, "Use only nodes with this label.", multiple=True)
 @_option("--pull-secret", "NAME", _existing, "Secret for the registry of the image.", multiple=True)
 @_option("--service-account", "NAME", _existing, "Service account of the pods.")
-@_count("--user", 1000, "Id of the user and the group that the pods run as.")
+@_count("--user", 1000, "User and group id that the pods run as.")
 @click.pass_context
 def manifest(ctx: click.Context, /, **given: Any) -> None:
     """Print the manifest of a job: an Indexed Job, its Service, Secret and NetworkPolicy.

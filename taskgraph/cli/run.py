@@ -55,8 +55,8 @@ def _read_spares(ctx: click.Context, param: click.Parameter, value: str) -> int 
 ULFM = click.option(
     "--ulfm/--no-ulfm",
     default=None,
-    help="When a rank dies, go on with the others (ULFM), or relaunch all. "
-    "Default: ULFM, unless it would disable a fast network.",
+    help="When a rank dies, continue with the others (ULFM), or relaunch all. Default: ULFM, unless it would disable "
+    "a fast network.",
 )
 TORCH = click.option(
     "--torch", is_flag=True, help="Set the environment variables of torchrun, and do not bind ranks to cores."
@@ -119,7 +119,7 @@ def default_budget(limit_s: float | None) -> float:
     "--hang-timeout",
     metavar="TIME",
     type=Seconds(),
-    help="If no step ends within this time, print the stacks and relaunch. Seconds, or such as 10m.",
+    help="If no step ends within this time, print the stacks and relaunch. Seconds, or a time such as 10m.",
 )
 @click.option("--checkpoint", metavar="PLACE", help="Path or URL of the checkpoints. Sets TASKGRAPH_CHECKPOINT.")
 @click.option(
@@ -309,7 +309,7 @@ def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
     # Slurm is asked only now: the job may have been cancelled while it wrote its checkpoint.
     match slurm.fate(os.environ):
         case slurm.BatchFate.CANCELLED:
-            say(f"job {job} was cancelled, and is not queued again: submit it anew to resume")
+            say(f"job {job} was cancelled, and is not queued again: submit it again to resume")
         case slurm.BatchFate.QUEUED:
             say(f"Slurm has requeued job {job} by itself: it resumes unless it is cancelled")
             slurm.exclude(job, os.environ, broken_hosts)

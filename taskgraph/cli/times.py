@@ -26,7 +26,7 @@ class Seconds(click.ParamType):  # type: ignore[type-arg,unused-ignore]
         if seconds is None or not self._least_s <= seconds <= self._most_s:
             bounds = f" of at least {self._least_s:g} s" * bool(self._least_s)
             bounds += f" and at most {self._most_s:g} s" * (self._most_s < 1e9)
-            self.fail(f"{value!r} is not a time{bounds}: write seconds, or such as 10m", param, ctx)
+            self.fail(f"{value!r} is not a time{bounds}: write seconds, or a time such as 10m", param, ctx)
         return seconds
 
 

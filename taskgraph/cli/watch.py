@@ -39,7 +39,7 @@ def status(job: str | None, as_json: bool) -> None:
         view.show(view.jobs_table(jobs), view.console())
     else:
         click.echo(
-            "No job of yours runs on this machine. For one that runs elsewhere, name the place of its checkpoints."
+            "No job of yours runs on this machine. For one that runs elsewhere, give the location of its checkpoints."
         )
 
 

@@ -124,7 +124,7 @@ def _etcd(facts: Facts) -> Said:
 
 
 def _checkpoints(facts: Facts) -> Said:
-    shared = "choose a place that all hosts share, such as a directory of the parallel filesystem"
+    shared = "choose a location that all hosts share, such as a directory of the parallel filesystem"
     if facts.checkpoint is None:
         yield "none"
         yield Problem(
@@ -132,7 +132,9 @@ def _checkpoints(facts: Facts) -> Said:
         )
     elif facts.checkpoint_problem:
         yield facts.checkpoint
-        yield Problem("error", f"it cannot be written: {facts.checkpoint_problem}", "choose a place that you may write")
+        yield Problem(
+            "error", f"it cannot be written: {facts.checkpoint_problem}", "choose a location that you may write"
+        )
     else:
         seeing = sum(not host.checkpoint_problem for host in facts.hosts)
         yield f"{facts.checkpoint} can be written, and {seeing} of {len(facts.hosts)} hosts see it"

@@ -228,7 +228,7 @@ class GraphAudit:
             else:
                 remedy = "Draw from ctx.rng"
             why = (
-                "a generator of random numbers that all tasks of a process share, and an epoch has drawn from it: the "
+                "a random number generator that all tasks of a process share, and an epoch has drawn from it: the "
                 "result depends on the number of processes, and differs after a failure"
             )
             self._note(name, Gap(name, why, remedy))

@@ -187,7 +187,7 @@ class CarriedValues:
     def _gap(self, name: str) -> Gap:
         subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
         if self.digests.paths_of_files(name) & (self._changed_paths(name) | self._unrepeatable.get(name, set())):
-            why = "a file that epochs write to: a failure would repeat some of that, or open the file anew"
+            why = "a file that epochs write to: a failure would repeat some of that, or reopen the file"
             remedy = (
                 "Write by ctx.on_commit(function, *arguments), and open the file within that function. If its content "
                 f"does not matter, write tg.scratch(self.{name})"

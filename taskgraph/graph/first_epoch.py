@@ -47,8 +47,8 @@ class FirstEpochCheck:
         for method in sorted(self._calls.methods):
             for name, _ in self._epochs_set(method):
                 raise UsageError(
-                    f"on_commit was given self.{method} of task {self._id}, which reads self.{name}. Later epochs "
-                    "may have set that anew before the call: pass the value as an argument, as in "
+                    f"on_commit was given self.{method} of task {self._id}, which reads self.{name}. Later epochs may "
+                    "have overwritten that before the call: pass the value as an argument, as in "
                     f"ctx.on_commit(self.{method}, self.{name})"
                 )
         for method in _AFTER_EPOCHS:

@@ -101,7 +101,9 @@ def _entry(text: str, where: str) -> tuple[str, int | None]:
         count = match["slots"] or next((settings[key] for key in _COUNTS if key in settings), None)
         if count is None or count.isdecimal():
             return match["host"], None if count is None else int(count)
-    raise UsageError(f"{where} has {text!r}, which is no host: write such as 'node1', 'node1:4' or 'node1 slots=4'")
+    raise UsageError(
+        f"{where} has {text!r}, which is not a host: write something like 'node1', 'node1:4' or 'node1 slots=4'"
+    )
 
 
 def _slots(entries: Iterable[tuple[str, int | None]], known: dict[str, int], default: int) -> dict[str, int]:

@@ -475,7 +475,7 @@ class OutputFiles:
         names = {} if is_edited else self._held.earlier_names(mark.positions)
         names = {now: then for now, then in names.items() if then in contents or os.path.exists(then)}
         for path in names.keys() & self._held.pinned:
-            why = f"a new file in place of {listed([names.pop(path)])}, and cannot be closed to go on in that one"
+            why = f"a new file in place of {listed([names.pop(path)])}, and cannot be closed to continue in that file"
             note_gap(Gap(listed([path]), why, "Give it the same name at each start"))
         self._held.close(mark.positions)
         with self._unrecorded():
@@ -512,8 +512,8 @@ class OutputFiles:
                 )
             if unopened := self._held.not_open_again(mark.positions, names) - reopened.keys():
                 self.report.warn(
-                    f"a step had left {listed(unopened)} open: if a later one opens it anew, that may empty it. Open "
-                    "it before the loop"
+                    f"a step had left {listed(unopened)} open: if a later step opens it again, that may empty it. "
+                    "Open it before the loop"
                 )
             self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
@@ -619,7 +619,7 @@ class OutputFiles:
         self._held.find_all()
         with suppress(UsageError):
             self.flush()
-        if meet("before the files of a refused launch go back", bool(self._held.pinned)):
+        if meet("before the files of a refused launch are restored", bool(self._held.pinned)):
             # A mapping or a database would write into the restored file when its process exits.
             if self._is_first_rank:
                 way_back.leave_to_resume("a file is mapped or open in a database")

@@ -128,7 +128,7 @@ def decode(log: bytes, *, is_strict: bool = True) -> list[Change]:
         else:
             records.append(record)
     if torn and is_strict:
-        raise DamagedJournal("a file of it is no log")
+        raise DamagedJournal("one of its files is not a log")
     return records
 
 

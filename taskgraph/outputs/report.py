@@ -49,9 +49,9 @@ class FileReport:
         for why in dict.fromkeys(files.values()):
             paths = listed(path for path in files if files[path] == why)
             if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED, reasons.REPEATED):
-                self.warn(f"these files may differ from those of an undisturbed run: {paths} ({why})")
+                self.warn(f"these files may differ from those of an uninterrupted run: {paths} ({why})")
             else:
-                self.warn(f"these files are not rolled back, and may differ from an undisturbed run: {paths} ({why})")
+                self.warn(f"these files are not rolled back, and may differ from an uninterrupted run: {paths} ({why})")
         files = {path: why for path, why in files.items() if why != reasons.CACHE}
         if files and not (journal is not None and _is_stored(files, journal.directory)):
             self._unsaid |= files
@@ -70,7 +70,7 @@ class FileReport:
             for why in sorted(set(files.values()))
         )
         if files:
-            say(f"these files may differ from those of an undisturbed run: {'; '.join(parts)}")
+            say(f"these files may differ from those of an uninterrupted run: {'; '.join(parts)}")
 
 
 def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
@@ -103,8 +103,8 @@ def tell_of_salvage(paths: Collection[str], journal: FileJournal) -> None:
     """Say where the old content of some files is, which the job does not need."""
     if paths:
         say(
-            f"the code before the loop has run again, and has replaced or removed {listed(paths)}; the old content is "
-            f"in {shown(journal.stash.directory)}"
+            f"the code before the loop was repeated, and replaced or removed {listed(paths)}; the old content is in "
+            f"{shown(journal.stash.directory)}"
         )
 
 

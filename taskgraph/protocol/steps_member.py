@@ -58,8 +58,8 @@ MOST_FAILURES = 3
 
 AT_THE_END = "at the end of the program"
 ENDED_EARLY = (
-    "the program has ended before it reached the loop in which it was saved: the code before a loop runs again after a "
-    "failure, and must do the same, although files that the loop has written exist now"
+    "the program has ended before it reached the loop in which it was saved: the code before a loop is repeated "
+    "after a failure, and must do the same each time, even though the loop's output files now exist"
 )
 NOT_STOPPED = "the program has left its loop after a signal, and the job could not be stopped with a checkpoint"
 

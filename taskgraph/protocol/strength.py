@@ -141,7 +141,7 @@ def changes(before: Plan, after: Plan) -> str:
     """Say which hosts are left out although they answer, and which are new. Empty if there are none."""
     left_out = [host for host in before.ranks_of if host in after.slots and host not in after.ranks_of]
     new = [host for host in after.ranks_of if host not in before.ranks_of]
-    parts = [f"ranks die again and again on {host}, so it is left out" for host in left_out]
+    parts = [f"ranks keep dying on {host}, so it is left out" for host in left_out]
     more = f" and {len(new) - 6} more" if new[6:] else ""
     return "; ".join(parts + [f"the job takes in {', '.join(new[:6])}{more}"] * bool(new))
 

@@ -39,7 +39,7 @@ def decode(content: bytes, where: str = "the file") -> Record:
             raise UsageError(f"{where} is a record of format {number}, and this taskgraph reads {FORMAT}: upgrade it")
         record = typed_json.convert(Record, found, is_bounded=True)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{where} is no record of a taskgraph job, or is damaged: {error}") from None
+        raise UsageError(f"{where} is not the record of a taskgraph job, or is damaged: {error}") from None
     return record
 
 

@@ -168,9 +168,9 @@ class Merge:
         if changed := [path for path in changed if not self._counts_steps(path)]:
             raise Unkeepable(
                 "the checkpoint",
-                f"perhaps of another case: {some_of(inputs, '; ')}, and so "
-                f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or go on with the new "
-                "values by resume='changed'",
+                f"perhaps from a different case: {some_of(inputs, '; ')}, and so "
+                f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or accept the new values "
+                "with resume='changed'",
             )
 
     def _counts_steps(self, path: str) -> bool:
@@ -226,11 +226,12 @@ class Merge:
         saved = {path for path in data if restored[path].digest == self._old[path].digest}
         unsaved = [path for path in data if restored[path].digest == self._new[path].digest]  # read-only arrays
         if named := self._shown([path for path in data if path in unsaved or (refuses and path in saved)]):
-            keep = "" if unsaved else "Keep the saved values by resume='keep', or "
+            keep = "" if unsaved else "Keep the saved values with resume='keep', or "
             raise Unkeepable(
                 some_of(named),
-                "different from the first run, and perhaps drawn anew: the program has been edited, and draws random "
-                f"numbers without a seed. {keep}{'take' if keep else 'Take'} the new values by resume='changed'",
+                "different from the first run, and perhaps drawn again: the program has been edited, and draws "
+                f"random numbers without a seed. {keep}{'take' if keep else 'Take'} the new values with "
+                "resume='changed'",
             )
         self._changed = [path for path in self._changed if path not in saved]
 
@@ -273,7 +274,8 @@ class Merge:
                 raise Unkeepable(
                     path,
                     f"changed by the loop, and gone from the program, while {some_of(self._shown(self._added))} would "
-                    "begin anew. If it has another name now, give it the old one; else go on with resume='changed'",
+                    "start from the beginning. If it has another name now, give it the old one; otherwise continue "
+                    "with resume='changed'",
                 )
 
     def _is_unchanged_object(self, path: str, saved: SavedState, contents: Mapping[str, Any]) -> bool:

@@ -108,7 +108,7 @@ class FinishedRun:
         return UsageError(
             f"job {self.store.job!r} at {self.store.url} has finished with another program or other inputs: "
             f"{listed(dict.fromkeys(changes), '; ')}. resume='idempotent' keeps its results. Give this job another "
-            "name=, add steps to the finished one by resume='require', or replace it by resume='auto'"
+            "name=, add steps to the finished run with resume='require', or replace it with resume='auto'"
         )
 
 

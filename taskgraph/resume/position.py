@@ -67,7 +67,7 @@ def _first_in(source: object) -> Batching | None:
     try:
         return next((one for one in answers if one is not None), None)
     except Exception:  # the answer serves only a resume on other ranks, which then begins the epoch again
-        log.debug("an adapter cannot tell how a loader deals its samples", exc_info=True)
+        log.debug("an adapter cannot tell how a loader distributes its samples", exc_info=True)
         return Batching()
 
 

@@ -43,7 +43,7 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
     differ = "; ".join(differences_[:3])
     if constants := [one for one in differences_ if one.startswith("global ")]:
         log.warning(
-            "the job goes on from a checkpoint with other values: %s. What the loop has changed stays as it was made "
+            "the job resumes from a checkpoint with other values: %s. What the loop has changed stays as it was made "
             "from the old ones",
             "; ".join(constants),
         )

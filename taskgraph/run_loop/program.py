@@ -194,9 +194,9 @@ class Program:
         if "difference" not in self._warned_of:
             self._warned_of.add("difference")
             log.warning(
-                "the steps that run again after the failure differ from their first run: %s. Unless this depends on "
-                "the time, the result may differ from that of a run without failures: look for a state that taskgraph "
-                "cannot see, such as random numbers within a compiled library, and set it in each step",
+                "the steps that were repeated after the failure differ from their first run: %s. Unless this depends "
+                "on the time, the result may differ from that of a run without failures: look for a state that "
+                "taskgraph cannot see, such as random numbers within a compiled library, and set it in each step",
                 difference,
             )
 

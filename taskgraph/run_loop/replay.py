@@ -214,7 +214,7 @@ class Replay:
         for path in before.keys() & data.keys():
             if before[path] != data[path]:
                 raise UsageError(
-                    f"{path} is changed by the code before the loop, which runs again after a failure, and for each "
+                    f"{path} is changed by the code before the loop, which is repeated after a failure, and for each "
                     "task of this process: change a copy, or change it before tg.run"
                 )
         self._program.data_outside = {**before, **data}
@@ -262,13 +262,12 @@ def _check_program(steps: TaskSteps, mark: Mark) -> None:
         raise UsageError(f"{steps.name} has {now} steps, and was {at} in the checkpoint, with {mark.steps}{_CHANGED}")
 
 
-_CHANGED = "; if the program has changed since the checkpoint was written, start it afresh with resume='never'"
+_CHANGED = "; if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _ENDED = (
-    "task {} has ended before it reached the loop in which it was saved: the code before a loop runs again after a "
-    "failure, "
-    "and must do the same, although files that the loop has written exist now"
+    "task {} has ended before it reached the loop in which it was saved: the code before a loop is repeated after a "
+    "failure, and must do the same each time, even though the loop's output files now exist"
 )
 _OTHERWISE = (
-    "task {} received {} values before its loop than the first time: the code before a loop runs again after a "
+    "task {} received {} values before its loop than in the first run: the code before a loop is repeated after a "
     "failure, and must make the same calls of comm"
 )

@@ -579,7 +579,7 @@ class Runner:
             self._has_warned = True
             log.warning(
                 "task %d has finished %d loops over comm.steps, and keeps the last state of each, %d MB so far: if "
-                "they lie in a loop over range, use comm.steps there too",
+                "they are inside a loop over range, use comm.steps there too",
                 self.id,
                 len(self._replay.trail.marks),
                 self._replay.trail.size >> 20,

@@ -628,7 +628,7 @@ class Scheduler:
             f"task {task} {state}" for task, awaits, state in reports if awaits or task in awaited or ANY in awaited
         ]
         self._messenger.runs(min(self._tasks))  # else the error would name the epoch, which people do not count
-        raise GraphError("no task can go on: each waits for a value that nobody sends: " + "; ".join(told))
+        raise GraphError("no task can continue: each waits for a value that nobody sends: " + "; ".join(told))
 
     def _want_probe(self) -> None:
         """Tell the leader that this rank has waited for some time, so that the leader probes all ranks.

@@ -104,7 +104,7 @@ def seek(file: Any, place: Place) -> None:
         return
     position, size = place
     if os.fstat(file.fileno()).st_size != size:
-        raise UsageError(f"{file.name} has changed since the loop read it, so the loop cannot go on reading it")
+        raise UsageError(f"{file.name} has changed since the loop read it, so the loop cannot continue reading it")
     file.seek(position)
 
 

@@ -133,7 +133,9 @@ def declare(
     }
     given = {name: one for name, one in (kinds | {"kind=": kind}).items() if isinstance(one, Kind)}
     if kind is not None and "kind=" not in given:
-        raise UsageError(f"declare({classes!r:.60}): kind={kind!r:.60} is no object of a subclass of Kind: make one")
+        raise UsageError(
+            f"declare({classes!r:.60}): kind={kind!r:.60} is not an instance of a subclass of Kind: make one"
+        )
     for both in ([*given], ["reduce=", "reduce_state="] * bool(reduce and reduce_state)):
         if len(both) > 1:
             raise UsageError(f"declare({classes!r:.60}): give {both[0]} or {both[1]}, not both")

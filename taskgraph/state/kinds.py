@@ -435,7 +435,7 @@ class _Future(Kind):
         try:
             return [(".result()", value.exception(_PATIENCE_S) or value.result())]
         except futures.TimeoutError:
-            raise pickle.PicklingError(f"its result has not come within {_PATIENCE_S:.0f} s") from None
+            raise pickle.PicklingError(f"its result did not arrive within {_PATIENCE_S:.0f} s") from None
 
 
 _PATIENCE_S = 60.0

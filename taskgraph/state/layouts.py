@@ -121,7 +121,7 @@ def checked_rules(rules: Mapping[Any, Any]) -> dict[str, Rule]:
             raise UsageError(f"other_ranks={{{path!r}: tg.split}}: call it, as in tg.split(0)")
         if not (isinstance(rule, Split) or callable(rule) or (isinstance(rule, str) and rule in WORDS)):
             shown = "..." if given is ... else f"{given!r:.60}"
-            raise UsageError(f"other_ranks={{{path!r}: {shown}}} is no rule: write {CHOICES}")
+            raise UsageError(f"other_ranks={{{path!r}: {shown}}} is not a rule: write {CHOICES}")
         checked[path] = rule
     return checked
 

@@ -204,7 +204,7 @@ def register_global(name: str, *, save: Callable[[], Any], restore: Callable[[An
     """
     call = f"tg.register_global({name!r})"
     if not isinstance(name, str) or not name:
-        raise UsageError(f"{call}: the name has to be a text, such as 'cv2.rng'. For a class use tg.register")
+        raise UsageError(f"{call}: the name must be a string, such as 'cv2.rng'. For a class use tg.register")
     _check(call, "save()", save, 0, is_needed=True)
     _check(call, "restore(state)", restore, 1, is_needed=True)
     known = libraries.globals.setdefault(_GLOBAL + name, Global(name))
@@ -292,7 +292,7 @@ def _check(call: str, form: str, function: Any, num_arguments: int, *, is_needed
         return
     keyword = form.partition("(")[0]
     if not callable(function):
-        raise UsageError(f"{call}: {keyword}={function!r:.60} is no function: give one that is called as {form}")
+        raise UsageError(f"{call}: {keyword}={function!r:.60} is not a function: give one that is called as {form}")
     if _is_placeholder(function):
         _refuse_placeholder(call, keyword)
     try:

@@ -379,7 +379,7 @@ def refuse(path: str, value: object) -> None:
     if type(value).__module__ == "multiprocessing.shared_memory":
         raise Refused(
             path,
-            "shared memory, which a restart would not find again: use an array of NumPy, or make it within each step",
+            "shared memory, which a restart would not find again: use a NumPy array, or make it within each step",
         )
     if is_on_disk and is_for_steps() and can_be_reopened(value):
         return

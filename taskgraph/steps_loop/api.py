@@ -130,8 +130,9 @@ class Steps(Generic[T]):
         frame = loop_frame(sys._getframe(1))
         if frame is None:
             raise UsageError(
-                "tg.steps must be what a for loop iterates over: anything in between, such as enumerate or zip, would "
-                "begin anew after a failure. Move that inside: `for i, batch in tg.steps(enumerate(loader))`"
+                "tg.steps must be what a for loop iterates over: anything in between, such as enumerate or zip, "
+                "would start from the beginning after a failure. Move that inside: `for i, batch in "
+                "tg.steps(enumerate(loader))`"
             )
         return self._run(frame)
 

@@ -47,7 +47,7 @@ class CheckedRank:
         if self._meetings.rank == 0 and not self._plan.run:
             with own_work():
                 shutil.copytree(self._plan.store, self._plan.kept, ignore=shutil.ignore_patterns("live.*", ".*"))
-        self._meetings.meet("behind the checkpoint")
+        self._meetings.meet("after the checkpoint")
         self.begin()
 
     def begin(self) -> None:

@@ -176,7 +176,9 @@ class _Listed(_Indexed):
 
     def align(self, place: bytes) -> None:
         if loads(place) != loads(self.place()):
-            raise UsageError("the list of the loop begins with another item than the first time: give it all items")
+            raise UsageError(
+                "the list of the loop begins with a different item than in the first run: give it all items"
+            )
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         return itertools.islice(self._source, step, None)

@@ -61,7 +61,7 @@ class StepsJob(BaseJob):
     def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
         options = dict(options)
         for option in _FIXED.keys() & options.keys():
-            raise UsageError(f"{option}={options[option]!r} is no option of tg.steps: {_FIXED[option]}")
+            raise UsageError(f"{option}={options[option]!r} is not an option of tg.steps: {_FIXED[option]}")
         self.rules: dict[str, Rule] = {}
         if isinstance(other_ranks := options.get("other_ranks"), Mapping):
             self.rules, options["other_ranks"] = checked_rules(other_ranks), True

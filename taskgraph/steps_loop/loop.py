@@ -45,13 +45,13 @@ from taskgraph.steps_loop.working_directory import WorkingDirectory
 from taskgraph.system.invocation import moves_since
 from taskgraph.tasks.framework import LARGE_STATE
 
-_AFRESH = "if the program has changed since the checkpoint was written, start it afresh with resume='never'"
+_AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
 _MANY, _MUCH = 10, 256 << 20
 """So many runs of one loop get a warning, or two whose copies have so many bytes."""
 _EACH_A_COPY = (
-    "the loop in line {line} begins again and again, and each of its runs keeps a copy of the state. "
-    "If it is inside another loop, use tg.steps for that one too"
+    "the loop in line {line} is started repeatedly, and each of its runs keeps a copy of the state. If it is inside "
+    "another loop, use tg.steps for that one too"
 )
 _INSTEAD = "Or make such an object within each step, or give a single one to tg.scratch"
 _KEEP = "Or list all that has to be saved, in keep=[...]"
@@ -232,7 +232,7 @@ class Loop:
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.begin_loop(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
-            raise UsageError(f"the program comes to more loops than the first time, such as {self._name}; {_AFRESH}")
+            raise UsageError(f"the program reaches more loops than in its first run, such as {self._name}; {_AFRESH}")
         items: Iterator[Any] | None
         if saved is not None and (mark := (*saved.marks, saved.next_step)[self._place]) is not None:
             items = self._resume(mark)

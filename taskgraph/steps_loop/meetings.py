@@ -151,7 +151,7 @@ class Meetings:
         """Raise `UsageError` if a rank has begun more steps without this meeting. It may wait for us in a library."""
         for rank, line in zip(self._ranks, self._lines, strict=True):
             if line[_STEPS] > self.counter[0] and line[_MEETINGS] < self.counter[_MEETINGS]:
-                raise UsageError(f"rank {self.rank} is {place}, and rank {rank} has gone on to more steps: {RULE}")
+                raise UsageError(f"rank {self.rank} is {place}, and rank {rank} has continued with more steps: {RULE}")
 
     def _refuse_mismatch(self, place: str) -> None:
         assert self._communicator is not None
@@ -172,7 +172,7 @@ def meet_after_job(ranks: int, place: str, number: int) -> int:
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, values, MPI.MAX)
     while not request.Test():
         if time.monotonic() > until:
-            raise TaskgraphError(f"the other ranks have not come within {_LAST_S:.0f} s, {place}")
+            raise TaskgraphError(f"the other ranks did not arrive within {_LAST_S:.0f} s, {place}")
         time.sleep(0.001)
     return int(values[0])
 

@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from taskgraph.steps_loop.other_ranks.way_back import OtherRanks
 
 _STALE = (
-    "on rank %d the code before the loop gives other values than the first time, and the saved values take precedence: "
-    "%s. To use a new value, list its name in scratch="
+    "on rank %d the code before the loop gives different values than in the first run, and the saved values take "
+    "precedence: %s. To use a new value, list its name in scratch="
 )
 
 log = logging.getLogger(__name__)

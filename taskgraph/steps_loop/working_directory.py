@@ -56,9 +56,9 @@ class WorkingDirectory:
             inputs = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
             if inputs and not edit.is_forced:
                 raise UsageError(
-                    f"the checkpoint is perhaps of another case: {'; '.join(inputs)}, and so the loop begins in the "
-                    f"working directory {self._first}, not {first}. Give this job another name=, or go on in the new "
-                    "directory by resume='changed'"
+                    f"the checkpoint is perhaps from a different case: {'; '.join(inputs)}, and so the loop begins in "
+                    f"the working directory {self._first}, not {first}. Give this job another name=, or continue in "
+                    "the new directory with resume='changed'"
                 )
             if first == last:
                 return
@@ -78,7 +78,7 @@ class WorkingDirectory:
             os.chdir(self._wanted)
         except OSError as error:
             self._first = self._current()
-            log.warning("the loop goes on in %s, not in its saved working directory: %s", self._first, error)
+            log.warning("the loop continues in %s, not in its saved working directory: %s", self._first, error)
 
     def _current(self) -> str | None:
         try:

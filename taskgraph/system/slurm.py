@@ -84,7 +84,7 @@ def find_srun(environ: Mapping[str, str]) -> str:
     found = shutil.which("srun", path=environ.get("PATH"))
     if found is None:
         raise UsageError(
-            "this is a Slurm job, but srun is not on PATH: load the module of Slurm. With several hosts, start "
+            "this is a Slurm job, but srun is not on PATH: load the Slurm module. With several hosts, start "
             "'taskgraph run' outside of a container, and the program in it: taskgraph run -- apptainer exec ..."
         )
     return found

@@ -98,7 +98,9 @@ def check_private(path: Path) -> None:
     finally:
         os.close(descriptor)
     if status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise UsageError(f"{path} is not a private directory: it must be no link, belong to you, and have mode 0700")
+        raise UsageError(
+            f"{path} is not a private directory: it must not be a link, must belong to you, and have mode 0700"
+        )
 
 
 def is_private(path: Path) -> bool:
@@ -124,8 +126,8 @@ def shared_memory() -> Path:
         path = Path(os.path.expanduser(os.path.expandvars(chosen)))
         if not path.is_absolute() or not path.is_dir():
             raise UsageError(
-                f"TASKGRAPH_DIRECTORY={chosen!r} is no absolute path of a directory on {socket.gethostname()}: name "
-                "one that each host has for itself, best in memory"
+                f"TASKGRAPH_DIRECTORY={chosen!r} is not the absolute path of a directory on {socket.gethostname()}: "
+                "name one that each host has for itself, best in memory"
             )
         return path
     return SHARED_MEMORY if _is_tmpfs(SHARED_MEMORY) else Path(tempfile.gettempdir())
@@ -169,7 +171,7 @@ def _describe_owner(path: Path) -> str:
     except OSError:
         return f"{path} was in the way, and is gone"
     if status.st_uid == os.geteuid():
-        return f"{path} is in the way: it is yours, but no directory of mode 0700"
+        return f"{path} is in the way: it is yours, but not a directory with mode 0700"
     try:
         user = pwd.getpwuid(status.st_uid).pw_name
     except KeyError:

@@ -76,7 +76,7 @@ def checked_group(call: str, among: object, num_tasks: int) -> Sequence[TaskId]:
     All tasks of a process get the same object for the same ids, which is checked only once.
     """
     if not isinstance(among, Iterable):
-        raise UsageError(f"{call}: among={among!r} is no group: give a list or a range of task ids")
+        raise UsageError(f"{call}: among={among!r} is not a group: give a list or a range of task ids")
     if type(among) is not range:
         among = tuple(among.tolist() if isinstance(among, np.ndarray) and among.ndim else among)
     try:

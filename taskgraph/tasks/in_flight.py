@@ -66,8 +66,8 @@ class InFlight:
         except Exception as error:
             names = " and ".join(dict.fromkeys(str(sent.channel) for sent in self))
             raise UsageError(
-                f"the values on their way in {names} cannot be saved: {type(error).__name__}: {error}; with delay=, "
-                "put values that pickle can write, and give op= a function that refers to no open file or lock"
+                f"the values in transit in {names} cannot be saved: {type(error).__name__}: {error}; with delay=, put "
+                "values that pickle can write, and give op= a function that refers to no open file or lock"
             ) from error
 
     def load(self, data: bytes) -> bytes:

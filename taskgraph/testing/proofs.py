@@ -189,7 +189,7 @@ def judge_end(reference: Proof, proof: Proof | None) -> tuple[Comparison, str]:
         return (Comparison.LOST, lost[0]) if alike else (Comparison.WRONG, f"ranks disagree on the end: {proof.ends}")
     silent = set(range(len(proof.hosts))) - proof.ends.keys() - proof.victims
     if silent and not any(statuses):  # with a status that is not 0, the launcher may have killed the other ranks
-        return Comparison.WRONG, f"ranks {_listed(silent)} did not come to the end, although no fault hit them"
+        return Comparison.WRONG, f"ranks {_listed(silent)} did not reach the end, although no fault hit them"
     if statuses != {status for status, _ in reference.ends.values()}:
         return Comparison.WRONG, f"it ended with status {_listed(statuses)}: {'; '.join(sorted(messages))}"
     missing = [task for task in range(reference.tasks) if task not in proof.states]

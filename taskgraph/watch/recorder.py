@@ -178,7 +178,7 @@ class Recorder:
                 else:
                     self._wait(LOOK_S)
         except Exception:
-            log.exception("internal error while keeping the record; the job goes on")
+            log.exception("internal error while keeping the record; the job continues")
 
     def _wait(self, seconds: float) -> None:
         self._news.wait(seconds)

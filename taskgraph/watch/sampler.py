@@ -134,7 +134,7 @@ class Sampler:
                     every_s = min(max(now - began, TELL_S / 4), TELL_S)
                     tell_at = time.monotonic() + every_s - time.time() % every_s
         except Exception:
-            log.exception("internal error while sampling rank %d; the job goes on", self._rank)
+            log.exception("internal error while sampling rank %d; the job continues", self._rank)
 
     @property
     def _every_s(self) -> float:
@@ -247,7 +247,7 @@ def _racing() -> Iterator[None]:
     try:
         yield
     except Exception:
-        log.debug("a look at this rank has failed", exc_info=True)
+        log.debug("sampling this rank failed", exc_info=True)
 
 
 def _memory_bytes() -> int:

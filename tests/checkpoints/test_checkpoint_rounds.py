@@ -519,7 +519,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
         there.passes()
         there.hear()
     assert endings == []
-    assert "The job goes on, and another signal ends it without a checkpoint" in caplog.text
+    assert "The job continues, and another signal ends it without a checkpoint" in caplog.text
     there.all[0]._request_stop(signal.SIGTERM)
     there.passes(1)
     there.hear()
@@ -573,5 +573,5 @@ def test_a_fault_of_ours_while_the_job_is_to_stop_does_not_keep_it_from_going_on
     monkeypatch.setattr(root, "run_once", broken)
     root._news.set()
     root._run_thread()
-    assert "the job goes on" in caplog.text
+    assert "the job continues" in caplog.text
     assert there.gate.may_begin(1)

@@ -218,7 +218,7 @@ def test_a_full_disk_is_a_loud_warning_and_not_the_end_of_the_job(job):
     job.url = f"full://{job.url}"
     env = job.env() | {"FILES": "5"}
     done = job.mpirun.run(FULL, ranks=2, args=[EPOCHS, 0.03], env=env, ulfm=True, timeout_s=LIMIT_S)
-    assert re.search(r"NO CHECKPOINT of snapshot \d+: rank \d: .*No space left.*The job goes on", done.stderr), done
+    assert re.search(r"NO CHECKPOINT of snapshot \d+: rank \d: .*No space left.*The job continues", done.stderr), done
     assert_right(done, EPOCHS)
 
 

@@ -72,7 +72,7 @@ def test_a_job_whose_files_are_removed_at_a_logout_says_so_and_goes_on_from_its_
 
 def test_a_directory_that_does_not_exist_is_named():
     done = CliRunner().invoke(main, ["run", "d.py"], env={"TASKGRAPH_DIRECTORY": "/no/such"})
-    assert done.exit_code and "TASKGRAPH_DIRECTORY='/no/such' is no absolute path of a directory" in done.output
+    assert done.exit_code and "TASKGRAPH_DIRECTORY='/no/such' is not the absolute path of a directory" in done.output
 
 
 def test_the_doctor_tries_this_machine(tmp_path):

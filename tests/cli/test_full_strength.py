@@ -125,7 +125,7 @@ def test_a_launch_that_fails_leaves_the_job_running_and_is_tried_again(tmp_path,
     with supervised([], ranks=2, program=program) as job:
         job.wait_for_line("^step 1 on 2")
         broken.touch()
-        kill_and_wait(job, f"the new ranks {said}; the job goes on as it is")
+        kill_and_wait(job, f"the new ranks {said}; the job continues as it is")
         broken.unlink()
         end_after_relaunch(job, tmp_path)
         done = job.finish(LIMIT_S)
@@ -148,7 +148,7 @@ def test_a_rank_that_outlives_a_failed_launch_does_not_decide_how_the_next_one_e
     with supervised([], ranks=2, program=driver(tmp_path, before)) as job:
         job.wait_for_line("^step 1 on 2")
         broken.touch()
-        kill_and_wait(job, "the job goes on as it is")
+        kill_and_wait(job, "the job continues as it is")
         broken.unlink()
         job.wait_for_line("relaunch 1 goes on", LIMIT_S)
         orphan = psutil.Process(int(late.read_text()))

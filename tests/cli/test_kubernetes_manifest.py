@@ -134,7 +134,7 @@ def test_a_job_in_a_queue_waits_for_kueue_and_should_have_checkpoints():
         ("--cpus many fit.py", "'many' is not a number of CPUs"),
         ("--grace 1 fit.py", "'1' is not a time of at least 10 s"),
         ("--patience soon fit.py", "'soon' is not a time"),
-        ("--volume My_Claim fit.py", "'My_Claim' is not the name of an object"),
+        ("--volume My_Claim fit.py", "'My_Claim' is not a valid Kubernetes name"),
         ("--env HOME fit.py", "write NAME=VALUE"),
         ("--env TASKGRAPH_BACKUP=1 fit.py", "TASKGRAPH_BACKUP is not an option"),
         ("--env TASKGRAPH_NODE=a fit.py", "Kubernetes sets this variable"),

@@ -56,7 +56,7 @@ def test_a_file_that_is_no_record_is_named():
     Path("other.json").write_text("[]")
     done = CliRunner().invoke(main, ["report", "other.json"])
     assert done.exit_code == 1
-    assert "other.json is no record" in done.output
+    assert "other.json is not the record" in done.output
 
 
 def test_a_missing_library_is_named_with_its_remedy(monkeypatch):

@@ -92,9 +92,9 @@ def test_among_several_jobs_the_one_that_runs_is_meant_or_the_user_has_to_choose
 @pytest.mark.parametrize("verb", ["status", "top", "save", "stop", "stacks"])
 def test_what_is_no_job_is_refused_with_the_way_out(verb, tmp_path):
     (tmp_path / "notes.json").write_text("{}")
-    assert "name the place of its checkpoints" in command(verb).output
-    assert "'haet' is no job of yours" in command(verb, "haet").output
-    assert "notes.json is no record" in command(verb, tmp_path / "notes.json").output
+    assert "give the location of its checkpoints" in command(verb).output
+    assert "'haet' is neither one of your jobs" in command(verb, "haet").output
+    assert "notes.json is not the record" in command(verb, tmp_path / "notes.json").output
 
 
 def test_a_job_that_does_not_answer_gets_no_command_that_its_next_run_would_find(tmp_path):
@@ -110,7 +110,7 @@ def test_neither_the_record_nor_the_requests_of_another_user_count(tmp_path):
     assert {path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")} == {0}
     for path in (tmp_path / "heat").iterdir():
         os.chown(path, 12345, 12345)
-    assert "is no job of yours" in command("status", tmp_path).output
+    assert "is neither one of your jobs" in command("status", tmp_path).output
     assert not list(place.take_requests("run"))
 
 

@@ -172,7 +172,7 @@ def test_a_save_that_fails_says_why_and_the_job_goes_on(mpirun, tmp_path, name, 
     (tmp_path / "store").rename(tmp_path / "away")
     (tmp_path / "store").touch()
     refused = command("save", name)
-    assert refused.exit_code == 1 and "goes on without that checkpoint" in refused.output
+    assert refused.exit_code == 1 and "continues without that checkpoint" in refused.output
     assert top_when(name, lambda seen: seen["checkpoint_failure"])["state"] == "running"
     (tmp_path / "store").unlink()
     assert "has stopped" in command("stop", name).stdout

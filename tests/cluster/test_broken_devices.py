@@ -53,7 +53,7 @@ def test_a_job_without_a_spare_goes_on_with_fewer_ranks_if_it_may(lab, submit):
     job = submit(command, "--nodes=3", "--ntasks-per-node=1", "--no-kill", "-D", folder, env=env)
     assert job.finish(300) == "COMPLETED", job.text()
     assert re.search(
-        "goes on with 2 of its 3 ranks(?s:.*)restored from the checkpoint: weights(?s:.*)goes on at step [1-5]",
+        "continues with 2 of its 3 ranks(?s:.*)restored from the checkpoint: weights(?s:.*)goes on at step [1-5]",
         job.text(),
     )
     ranks, sums = zip(*sorted(re.findall(r"result (\d) (\S+)", job.text())), strict=True)

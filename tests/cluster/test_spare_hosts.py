@@ -72,7 +72,7 @@ def test_a_host_whose_ranks_die_again_and_again_is_left_out(lab, with_spare, eno
         job.wait_for_line(f"^step {max(job.epochs()) + 60}$")
     enough.touch()
     assert job.finish() == "COMPLETED", job.text()
-    assert "ranks die again and again on n2, so it is left out" in job.text(), job.text()
+    assert "ranks keep dying on n2, so it is left out" in job.text(), job.text()
     assert "3 failures survived" in job.text(), job.text()
     assert_same_bits(job.text(), kind, 2)
     assert_nothing_left(lab, lab.names)

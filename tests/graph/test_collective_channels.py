@@ -223,7 +223,7 @@ def test_arrays_of_other_shapes_are_not_broadcast():
     [
         (summing(op="mean"), "op='mean' is not .* divide the sum"),
         (summing(among=[]), "among= is empty"),
-        (summing(among=2), "among=2 is no group"),
+        (summing(among=2), "among=2 is not a group"),
         (summing(among=[0, 0]), "has task 0 twice"),
         (summing(among=[0, 5]), "task 5 is out of range"),
         (summing(among=[1]), "task 0 composed .* among its outs, but only task 1 gives a value"),

@@ -95,7 +95,7 @@ def test_a_death_after_the_last_epoch_is_said_to_be_at_the_end(mpirun, tmp_path)
     env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=0+ phase=commit.exiting"}
     done = mpirun.run(RANDOM, ranks=2, args=["--seeds", 2], env=env, ulfm=True)
     assert verdicts(done) == ["right"]
-    assert ("the end of the job is run again" in done.stderr, "times as long" in done.stderr) == (True, False), done
+    assert ("the end of the job is repeated" in done.stderr, "times as long" in done.stderr) == (True, False), done
 
 
 @pytest.mark.soak

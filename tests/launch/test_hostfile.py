@@ -32,7 +32,7 @@ def test_a_hostfile_is_read_as_people_save_it(text, slots):
 
 @pytest.mark.parametrize("line", ["a slots=two", "a b", "a:x", "-oProxyCommand=x", "a;b"])
 def test_a_line_that_is_no_host_is_named(line):
-    with pytest.raises(UsageError, match=f"line 2 of the hostfile has '{line}'.*write such as"):
+    with pytest.raises(UsageError, match=f"line 2 of the hostfile has '{line}'.*write something like"):
         parse_hostfile(f"ok\n{line}\n", 1)
 
 

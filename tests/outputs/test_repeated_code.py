@@ -51,7 +51,7 @@ def test_a_directory_comes_back_with_the_files_of_others_but_an_address_and_a_st
     assert not (tmp_path / "STOP").exists()
     assert kept(tmp_path) == b"please" + address
     assert is_named(done, "STOP", reasons.REPEATED)
-    assert "has replaced or removed frames/address;" in done.stderr
+    assert "replaced or removed frames/address;" in done.stderr
 
 
 @pytest.mark.soak

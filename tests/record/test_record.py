@@ -40,7 +40,7 @@ def test_a_newer_format_is_refused_by_name():
     "content", [b"", b"[]", b"\xff", b'{"format": 1}', encode(SMALL)[:-9], b"[" * 100_000], ids=len
 )
 def test_another_file_is_no_record(content):
-    with pytest.raises(UsageError, match=r"run\.json is no record"):
+    with pytest.raises(UsageError, match=r"run\.json is not the record"):
         decode(content, "run.json")
 
 

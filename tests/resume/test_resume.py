@@ -179,7 +179,7 @@ def test_a_finished_loop_whose_messages_outlast_it_is_refused(tmp_path, monkeypa
     options = {"tasks": 2, "name": "out", "checkpoint": tmp_path, "inputs": {}, "progress": "off"}
     tg.run(passes_a_message_out_of_its_loop, args=(3,), **options)
     monkeypatch.setattr("taskgraph.checkpoints.same_name._finished", {})
-    with pytest.raises(tg.UsageError, match="has finished, and cannot go on"):
+    with pytest.raises(tg.UsageError, match="has finished, and cannot be extended"):
         tg.run(passes_a_message_out_of_its_loop, args=(5,), resume="require", **options)
 
 

@@ -59,8 +59,8 @@ def test_a_buffer_has_a_part_for_each_task(buffer, parts):
     [
         (lambda: flat([SIX, 7], "buf"), "buf has 6 items, and not 7 from item 0 on"),
         (lambda: flat([SIX, 3, 4, "d"], "buf"), "buf has 6 items, and not 3 from item 4 on"),
-        (lambda: flat([b"12345", "d"], "buf"), "no whole number of items of type float64"),
-        (lambda: flat(3.0, "buf"), "is no buffer: use an array here, or the lower-case method"),
+        (lambda: flat([b"12345", "d"], "buf"), "not a whole number of items of type float64"),
+        (lambda: flat(3.0, "buf"), "is not a buffer: use an array here, or the lower-case method"),
         (lambda: flat([1.0, 2.0, 3.0, 4.0, 5.0], "buf"), "list of 5 items: use an array"),
         (lambda: flat(SIX.reshape(2, 3)[:, 0], "buf"), "is not contiguous: send a copy of it"),
         (lambda: fill(np.zeros(6), np.arange(6), "task 1"), "sent items of type int64 for a buffer of type float64"),

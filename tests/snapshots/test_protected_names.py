@@ -254,7 +254,7 @@ def test_what_a_failure_would_not_change_is_no_error(case):
 
 @pytest.mark.parametrize("reads", ["the next epoch", "exit"])
 def test_a_second_name_that_is_read_before_it_is_set_is_an_error(reads):
-    """Both arrays have kept a name. But where an epoch is run again, `old` and `young` would be as init left them."""
+    """Both arrays have kept a name. But where an epoch is repeated, `old` and `young` would be as init left them."""
 
     def begin(self, framework):
         two(self, framework)

@@ -452,7 +452,7 @@ def test_data_without_a_seed_is_judged_as_after_an_edit(tmp_path):
 @pytest.mark.parametrize(
     ("rules", "said"),
     [
-        ({"u": ...}, "{'u': ...} is no rule"),
+        ({"u": ...}, "{'u': ...} is not a rule"),
         ({"u": "mean"}, "tg.split"),
         ({"u": tg.split}, "call it"),
         ({3: "sum"}, "name"),

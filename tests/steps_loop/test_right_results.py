@@ -119,7 +119,7 @@ def test_a_split_without_a_seed_is_not_drawn_anew_by_an_edit(tmp_path, draw):
     """
     script = write(tmp_path, source)
     first, second = stopped_and_resumed(script, (", 1, 0", ", 10, 0"), status=1)
-    assert "order is different from the first run, and perhaps drawn anew" in second.stderr
+    assert "order is different from the first run, and perhaps drawn again" in second.stderr
     kept = run(script, ranks=None, checkpoint="saved", resume="keep")
     assert kept.stdout == first.stdout + "22\n", kept
 

@@ -16,16 +16,16 @@ OF_RANKS = {
     ),
     "one rank breaks": (
         "loop_stride.GROWTH = 20\nfor step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break",
-        "rank 1 is at the end of the program, and rank 0 has gone on to more steps",
+        "rank 1 is at the end of the program, and rank 0 has continued with more steps",
     ),
     "one rank breaks, and goes on into a collective": (
         "for step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break\ncomm.recv()",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has gone on in it",
+        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has continued in it",
     ),
     "one rank returns while the other is in its next step": (
         "loop_stride.GROWTH = 20\ndef main():\n    for step in tg.steps(50):\n        comm.Barrier()\n"
         "        if step == 3 and comm.rank: return\nmain()\ncomm.recv()",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has gone on in it",
+        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has continued in it",
     ),
     "one rank breaks within a step": (
         "for step in tg.steps(50):\n    if step == 3 and comm.rank: break\n    comm.Allreduce(np.ones(1), np.ones(1))",
@@ -51,7 +51,7 @@ UNSEEN = {
     ),
     "a break, and a collective behind the loop": (
         "for step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break\ncomm.recv()",
-        "rank 0 has gone on in it",
+        "rank 0 has continued in it",
     ),
     "the other waits before a further break": (
         "for step in tg.steps(50):\n    if step == 3 and comm.rank: break\n    error = comm.allreduce(1.0)\n"

@@ -120,7 +120,7 @@ class _Random:
     def take(self) -> None:
         if cupy.random._generator._random_states:
             remedy = "The result is the same only if each step that draws calls cupy.random.seed(...) first"
-            not_protected("cupy.random", "a generator of cuRAND, whose state cannot be read", remedy)
+            not_protected("cupy.random", "a cuRAND generator, whose state cannot be read", remedy)
 
     def restore(self, state: None) -> None:
         pass

@@ -95,7 +95,9 @@ class _Run:
 def _protect(engine: Any, steps: Callable[..., Marker]) -> None:
     require("ignite 0.5", engine, *_NEEDED)
     if not engine.interrupt_resume_enabled:
-        raise UsageError("tg.protect cannot resume an Engine with interrupt_resume_enabled = False: leave that out")
+        raise UsageError(
+            "tg.protect cannot resume an Engine with interrupt_resume_enabled = False: remove that setting"
+        )
 
     def run(plain: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         ending = ExitStack()

@@ -166,7 +166,8 @@ class Balancing:
             self._has_named_lookahead = True
             self._control.advise(
                 f"each rank waits for at least {percent(share)} of its time until all others have finished the epoch: "
-                "give the Job lookahead=16, which lets a rank go on as soon as it has its values, with the same result"
+                "give the Job lookahead=16, which lets a rank continue as soon as it has its values, with the same "
+                "result"
             )
 
     def _act(self, imbalance: Imbalance, epoch: Epoch, *, is_protected: bool) -> None:

@@ -47,7 +47,7 @@ def cpus(text: str) -> str:
     found = _CPUS.fullmatch(text)
     thousandths = 0 if found is None else int(Decimal(found[1]) * (1 if found[2] else 1000))
     if not thousandths:
-        raise UsageError(f"{text!r} is not a number of CPUs: write such as 4, 0.5 or 500m")
+        raise UsageError(f"{text!r} is not a number of CPUs: write something like 4, 0.5 or 500m")
     return f"{thousandths}m" if thousandths % 1000 else str(thousandths // 1000)
 
 

@@ -67,7 +67,7 @@ class Leader:
             watcher.join()
         if status == STOPPED_EARLY or (self._is_stopping and status == 128 + signal.SIGTERM):
             if status == STOPPED_EARLY:
-                self._say("the job is stopped, with a checkpoint: the next pods go on from there")
+                self._say("the job is stopped, with a checkpoint: the next pods resume from there")
             self._leave()
         self._agent.report(run=replace(self._agent.me.run or PodRun(supervisor_id=""), status=status))
         if status:
@@ -111,12 +111,10 @@ class Leader:
 
     def _first_attempt(self, run: PodRun | None, pods: list[Pod]) -> Attempt:
         if run is not None:
-            self._say(
-                "this pod 0 takes over the run" + ("" if run.job is not None else ", and starts the program anew")
-            )
+            self._say("this pod 0 takes over the run" + ("" if run.job is not None else ", and restarts the program"))
             return take_over(run)
         if may_have_begun(pods, self._plan.pods):
-            self._say("all pods are new, so the run can go on only from a checkpoint")
+            self._say("all pods are new, so the run can resume only from a checkpoint")
             ranks = self._plan.pods * self._plan.ranks
             return take_over(PodRun(supervisor_id=Attempt.new_id(), ranks=ranks, job=0))
         return Attempt.begin()

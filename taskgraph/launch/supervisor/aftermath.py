@@ -80,10 +80,10 @@ class Aftermath:
         if room >= ranks:
             return None
         if room < launch.min_ranks:
-            self._say(f"the hosts that are left have devices for {room} of the {launch.min_ranks} ranks of --min-ranks")
+            self._say(f"the remaining hosts have devices for {room} of the {launch.min_ranks} ranks of --min-ranks")
             return None
         if last.attempt.next().has_state and self.save(last) is None:
-            self._say("--min-ranks needs a checkpoint to go on from, and there is none: give the job --checkpoint")
+            self._say("--min-ranks needs a checkpoint to resume from, and there is none: give the job --checkpoint")
             return None
         return room
 

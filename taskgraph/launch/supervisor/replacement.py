@@ -141,7 +141,7 @@ class Replacement:
         elif now - successor.started_at > limit_s:
             how = f"have not started within {limit_s:.0f} s"
         if how:
-            self._say(f"the new ranks {how}; the job goes on as it is, and tries again in {_rough(self._retry_s)}")
+            self._say(f"the new ranks {how}; the job continues as it is, and tries again in {_rough(self._retry_s)}")
             self.cancel()
             self._try_at, self._retry_s = time.monotonic() + self._retry_s, 2 * self._retry_s
 

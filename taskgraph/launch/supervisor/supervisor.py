@@ -121,7 +121,9 @@ class Supervisor:
                     fewer = self._running and self._aftermath.fewer_ranks(self._running, attempt.first_ranks)
                     if not fewer:
                         return self._give_up(GiveUp(1, str(error)), is_of_hardware=True)
-                    self._say(f"{error}. By --min-ranks it goes on with {fewer} of its {attempt.first_ranks} ranks")
+                    self._say(
+                        f"{error}. As --min-ranks allows, it continues with {fewer} of its {attempt.first_ranks} ranks"
+                    )
                     attempt = replace(attempt, first_ranks=fewer)
                     continue
                 if isinstance(outcome, Done):
@@ -205,7 +207,7 @@ class Supervisor:
         if not plan.ranks:
             raise TaskgraphError(f"none of the hosts answers: {', '.join(first.slots)}")
         if not self._launch.fits_devices(plan):
-            raise LacksHosts(f"the hosts that are left have too few devices for {plan.ranks} ranks")
+            raise LacksHosts(f"the remaining hosts have too few devices for {plan.ranks} ranks")
         if news := changes(before, plan):
             self._say(news)
         return plan
@@ -224,7 +226,7 @@ class Supervisor:
             self._act_on_signals(attempt)
             now = time.monotonic()
             if self._ended_at is not None and now - self._ended_at > _TERM_S:
-                self._say("the launcher does not end after SIGHUP: killing it")
+                self._say("the launcher did not exit after SIGHUP: killing it")
                 return running.outcome(running.end(), self._wish.end)
             self._follow(running, replacement, hang)
             if attempt.latest_job().is_given_up and not running.ranks_here():
@@ -327,7 +329,7 @@ class Supervisor:
         stopping = bool(wish.stop) and self._stop_request.pass_on(attempt, wish.stop)
         if self._stop_request.is_refused and not was_refused and not wish.end:
             self._say(
-                "--stop-after and SIGUSR1 cannot stop a job without checkpoints, so it goes on: give --checkpoint"
+                "--stop-after and SIGUSR1 cannot stop a job without checkpoints, so it continues: give --checkpoint"
             )
         if wish.stop and not (wish.end or self._has_said_early or attempt.latest_job().outcome(0).reached):
             self._has_said_early = True

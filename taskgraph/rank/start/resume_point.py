@@ -216,7 +216,7 @@ def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointSto
         try:
             return within(LIST_S, lambda: store.sees_heartbeat(site.attempt_id), f"{store.url} has not answered")
         except CheckpointError as error:
-            log.warning("NO CHECKPOINTS for now: %s. The job goes on", error)
+            log.warning("NO CHECKPOINTS for now: %s. The job continues", error)
             return None
 
     looks = site.rank == site.local[0]
@@ -224,8 +224,8 @@ def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointSto
     blind = [host for host, saw in zip(site.hosts, seen, strict=True) if saw is False]
     if site.rank == ROOT and blind:
         log.warning(
-            "THERE WILL BE NO CHECKPOINTS: hosts %s do not see what rank %d writes to %s; use a place that all ranks "
-            "share",
+            "THERE WILL BE NO CHECKPOINTS: hosts %s do not see what rank %d writes to %s; use a location that all "
+            "ranks share",
             ", ".join(blind),
             ROOT,
             store.url,

@@ -136,7 +136,7 @@ def memory(message: BufferMessage, argument: str) -> NDArray[Any]:
     if dtype == array.dtype:
         return array
     if array.nbytes % dtype.itemsize:
-        raise UsageError(f"{argument} has {array.nbytes} bytes, which are no whole number of items of type {dtype}")
+        raise UsageError(f"{argument} has {array.nbytes} bytes, which is not a whole number of items of type {dtype}")
     return array.view(np.uint8).view(dtype)
 
 
@@ -159,7 +159,7 @@ def _exported(data: Any, argument: str) -> NDArray[Any]:
         return np.asarray(data if isinstance(data, np.ndarray) else memoryview(data))
     if not hasattr(data, "__dlpack__"):
         raise UsageError(
-            f"{argument}={data!r} is no buffer: use an array here, or the lower-case method for other objects"
+            f"{argument}={data!r} is not a buffer: use an array here, or the lower-case method for other objects"
         )
     try:
         return exported_by_dlpack(data)

@@ -116,7 +116,7 @@ class GridMethods:
         """Return the rank of a task."""
         found = self.neighbor(*(there - here for there, here in zip(coords, self._coords, strict=True)))
         if found is None:
-            raise UsageError(f"coords={tuple(coords)} lie outside of the grid {self._dims}")
+            raise UsageError(f"coords={tuple(coords)} are outside the grid {self._dims}")
         return found
 
     def Get_dim(self) -> int:

@@ -81,7 +81,7 @@ def hint(error: BaseException) -> str:
     if isinstance(error, AssertionError):  # it has no text, so the place has to tell
         text = "".join(frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__))
     if isinstance(error, TypeError) and re.search(_OF_COMM, text):
-        return f"comm is no communicator of mpi4py, so no library can use it. {USE_STEPS}"
+        return f"comm is not an mpi4py communicator, so no library can use it. {USE_STEPS}"
     if USE_STEPS not in text and any(re.search(pattern, text) for pattern in hints.with_own_communicators):
         return f"this library connects processes, but a task moves to another one after a failure. {USE_STEPS}"
     if "too many user-defined reduction operations" in text:

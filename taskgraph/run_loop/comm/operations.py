@@ -108,7 +108,7 @@ def _in_place(op: Any, mpi: Any) -> Combine:
     """
     made = op.__reduce__()
     if isinstance(made, str):
-        raise UsageError(f"op=MPI.{made} is no operation: an operation can be used until Free is called")
+        raise UsageError(f"op=MPI.{made} is not a valid operation: an operation can be used until Free is called")
     _, (function, _) = made
 
     def combine(a: NDArray[Any], b: NDArray[Any]) -> NDArray[Any]:

@@ -307,8 +307,8 @@ class PrivateValues:
                     one.kind.fill(one.value, content)
             except Exception as error:
                 raise UsageError(
-                    f"{one.path} lies outside of the function, and cannot be restored: {error}. Make it "
-                    "within the function"
+                    f"{one.path} is defined outside the function, and cannot be restored: {error}. Make it within the "
+                    "function"
                 ) from error
 
 

@@ -130,8 +130,8 @@ class SharedObjects(Outside):
         if changed:
             raise SharedByTasks(
                 changed[0],
-                "changed by the loop, but lies outside of the function, where the tasks of a process share it: make "
-                "it, or a copy of it, within the function that has the loop, or pass it as an argument"
+                "changed by the loop, but is defined outside the function, where the tasks of a process share it: "
+                "make it, or a copy of it, within the function that has the loop, or pass it as an argument"
                 + (f". So are {', '.join(changed[1:10])}" if changed[1:] else "")
                 + f". {TEACH}",
             )

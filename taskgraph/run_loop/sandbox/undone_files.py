@@ -114,14 +114,14 @@ def explain(error: BaseException) -> str:
         return ""
     if isinstance(error, FileNotFoundError):
         return (
-            "a failure has undone some steps, and they run again, but files that they had removed are not restored: "
-            "remove files in a function that you give to comm.on_commit"
+            "a failure has undone some steps, which are now repeated, but files that they had removed are not "
+            "restored: remove files in a function that you give to comm.on_commit"
         )
     if "exist" not in str(error):
         return ""
     return (
-        "a failure has undone some steps, and they run again: to make a file or a part of one only once, do it in a "
-        "function that you give to comm.on_commit"
+        "a failure has undone some steps, which are now repeated: to make a file or a part of one only once, do it "
+        "in a function that you give to comm.on_commit"
     )
 
 
@@ -165,8 +165,8 @@ def _look_at_directory(path: Any) -> None:
     if undone.since < _STAT(place).st_mtime_ns < undone.until and not is_hidden(place):
         _changed_twice.add(place)
         log.warning(
-            "steps that a failure has undone may have removed files from %s. They run again, and do not find them. The "
-            "result must not depend on that",
+            "steps that a failure has undone may have removed files from %s. When the steps are repeated, they will "
+            "not find those files. The result must not depend on that",
             place,
         )
 
@@ -190,14 +190,14 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         return
     if not changes:
         raise UsageError(
-            f"{place} contains the work of steps that a failure has undone, and that run again: keep what the loop "
-            "changes in variables, not in files"
+            f"{place} contains the work of steps that a failure has undone, and that are now repeated: keep what the "
+            "loop changes in variables, not in files"
         )
     if place not in (_changed_twice if adds else _written_twice):
         (_changed_twice if adds else _written_twice).add(place)
         log.warning(
-            "%s was changed by steps that a failure has undone. They run again, and change it once more: write it by "
-            "comm.open, or in a function that you give to comm.on_commit",
+            "%s was changed by steps that a failure has undone. They are repeated, and will change it a second time: "
+            "write it by comm.open, or in a function that you give to comm.on_commit",
             place,
         )
 

@@ -29,7 +29,7 @@ def _too_late(what: str) -> Obstacle:
 
 THREAD = _too_late("a thread was started")
 # --with-ft is no way out: a shell exits with 137 when its child is killed, and mpirun then returns that.
-WRAPPER = Obstacle("another program stands between mpirun and Python", "let that program exec Python", False)
+WRAPPER = Obstacle("mpirun starts Python through another program", "let that program exec Python", False)
 _DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
 """jemalloc, which pyarrow and so pandas load, frees memory in this thread. It keeps working without it after a fork."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)

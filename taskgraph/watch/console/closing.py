@@ -41,7 +41,7 @@ def long_boundary(event: Event, record: Record) -> str:
 def cost_of_relaunch(event: Event, record: Record) -> str:
     """Return the message for a job that is back at its steps, after a failure that has ended all its ranks."""
     reached = int(dict(event.details).get("reached", 0))
-    again = f", and the {record.position.unit}s up to about {reached} run again" if reached > event.step else ""
+    again = f", and the {record.position.unit}s up to about {reached} are repeated" if reached > event.step else ""
     if again and event.where:
-        again = f", and the work from {printable(event.where)} on is done again"
+        again = f", and the work from {printable(event.where)} on is repeated"
     return notice(f"the failure has cost a pause of {duration(event.cost_s)}{again}")

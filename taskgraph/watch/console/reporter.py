@@ -164,7 +164,7 @@ def _takeovers(recovered: Recovered) -> list[str]:
 def _goes_on(recovered: Recovered, position: JobPosition) -> str:
     repeated = f" and {counted(recovered.repeated, position.unit)}" if recovered.repeated else ""
     cost = f"this costs a pause of {duration(recovered.restored_s)}{repeated}"
-    return f"{position} is run again by {counted(len(recovered.decision.live), 'rank')}: {cost}"
+    return f"{position} is repeated by {counted(len(recovered.decision.live), 'rank')}: {cost}"
 
 
 log = logging.getLogger(__name__)

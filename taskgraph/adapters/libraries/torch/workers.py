@@ -288,8 +288,8 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
             if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] * self._is_map_style, saved):
                 return
         log.warning(
-            "the workers of a DataLoader do not make the batches that they made before, so the result "
-            "differs from that of an unbroken run. Seed what the data set draws from, or let it keep no other state"
+            "the workers of a DataLoader do not make the batches that they made before, so the result differs from "
+            "that of an uninterrupted run. Seed what the data set draws from, or let it keep no other state"
         )
 
     def _skip(self, saved: EpochProgress) -> bool:

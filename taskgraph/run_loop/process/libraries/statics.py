@@ -45,10 +45,10 @@ class _Static(Kind):
             file = path.rpartition(" in ")[2].rstrip("'")
             raise Unkeepable(
                 path,
-                "a static variable with a pointer, as to allocated memory, which cannot be saved: pass an array of "
-                "NumPy to the compiled code. If the memory is a constant table or scratch space, allocate it before "
-                f"tg.run. Or say before tg.run how to keep all static variables of this file, by tg.register_global("
-                f"{file!r}, save=..., restore=...)",
+                "a static variable with a pointer, as to allocated memory, which cannot be saved: pass a NumPy array "
+                "to the compiled code. If the memory is a constant table or scratch space, allocate it before "
+                "tg.run. Or say before tg.run how to keep all static variables of this file, by "
+                f"tg.register_global({file!r}, save=..., restore=...)",
             )
 
 
@@ -123,7 +123,7 @@ class StaticValues:
             if any(one.startswith(("python", "libpython")) for one in targets):
                 continue  # it describes a type or a module to Python
             if "" in targets:
-                warn_of_shared(f"the memory behind {path}")
+                warn_of_shared(f"the memory that belongs to {path}")
             else:
                 self._private.add([(path, memory, _STATIC)])
                 added[name] = memory
