@@ -59,7 +59,7 @@ def precheck(check: CommandCheck, config: Config | None) -> CheckResult | None:
     except ResumeFailed as error:
         result, is_unfinished = CheckResult(ResumeVerdict(Assurance.NOT_PROTECTED, str(error)), {}), False
     except (TaskgraphError, OSError) as error:  # if the program itself is at fault, its job will say so
-        say(f"not verified: the check could not be made: {error}")
+        say(f"not verified: the check has failed: {error}")
         return None
     if result is None:
         say(_UNFINISHED)

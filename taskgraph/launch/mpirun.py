@@ -342,4 +342,5 @@ def _srun(where: Where) -> str:
 
 def _passed_on(environ: Mapping[str, str]) -> list[str]:
     of_host = {"CUDA_VISIBLE_DEVICES"} if environ.keys() & {"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"} else set()
-    return sorted(name for name in environ.keys() - of_host if _PASSED_ON.fullmatch(name))
+    of_check = {"LD_PRELOAD", "TG_OUTER_JOURNAL"} if "TG_OUTER_JOURNAL" in environ else set()  # see `files_as_found`
+    return sorted(name for name in environ.keys() - of_host if _PASSED_ON.fullmatch(name) or name in of_check)

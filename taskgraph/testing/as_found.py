@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from taskgraph.errors import TaskgraphError
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.outputs.journal import FileJournal
 from taskgraph.outputs.places import OUTER, directory_of_check, remove_if_empty
@@ -21,10 +22,16 @@ log = logging.getLogger(__name__)
 
 
 @contextmanager
-def files_as_found(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
+def files_as_found(environ: Mapping[str, str], shared: Path | None = None) -> Iterator[dict[str, str]]:
     """Yield an environment for programs, and then undo all that these have done to files.
 
     The programs load two copies of the library: one for the journal of their job, and one behind it for ours.
+
+    Parameters
+    ----------
+    shared
+        A directory that all hosts reach, if the programs run on several. It gets the copies of the library, and their
+        settings, which otherwise stay in the memory of this process.
     """
     root = os.getcwd()
     try:
@@ -33,15 +40,22 @@ def files_as_found(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
         log.warning("the files that the program writes stay as it leaves them: %s", error)
         yield dict(environ)
         return
-    jobs = directory_of_check(root, recorder.address)
+    address = recorder.address if shared is None else f"{recorder.settings.token}{shared / 'settings'}"
+    jobs = directory_of_check(root, address)
     own = jobs.with_name(f"{jobs.name}-before")
     recorder.follow(scope(root, [], [], follows_all=True))
     recorder.record_start(own / "start")
-    with tempfile.TemporaryDirectory(prefix="taskgraph-") as folder:
+    if shared is not None:
+        if " " in str(shared) or ":" in str(shared):
+            raise TaskgraphError(
+                f"LD_PRELOAD cannot name a file in {shared}: use a directory without spaces and colons"
+            )
+        (shared / "settings").write_bytes(bytes(recorder.settings))
+    with tempfile.TemporaryDirectory(prefix="taskgraph-", dir=shared, ignore_cleanup_errors=True) as folder:
         copies = [str(shutil.copy(LIBRARY, Path(folder, name))) for name in ("inner.so", "outer.so")]
         preloaded = ":".join(filter(None, [environ.get("LD_PRELOAD"), *copies]))
         try:
-            yield {**environ, "LD_PRELOAD": preloaded, OUTER: recorder.address}
+            yield {**environ, "LD_PRELOAD": preloaded, OUTER: address}
         finally:
             recorder.stop()
             _undo(own, jobs)

@@ -11,11 +11,14 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import CheckPlan, variable_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
+from taskgraph.outputs.places import remove_if_empty
+from taskgraph.outputs.records import HOME
 from taskgraph.protocol.paths import listed, outermost
 from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeVerdict
 from taskgraph.record.words import counted
@@ -42,7 +45,7 @@ class CommandCheck:
     options
         Further options of ``taskgraph run`` for the ranks.
     has_hosts
-        Whether ranks run on other machines. The check refuses that, since it could not undo their files.
+        Whether ranks run on other machines. These must then share the working directory with this one.
     steps, ignore, job, timeout_s, budget_s
         The options of ``taskgraph check``.
     """
@@ -76,16 +79,14 @@ class CommandCheck:
 
     @contextmanager
     def _prepared(self, steps: int, *, is_launched: bool) -> Iterator[Check]:
-        if is_launched and self.has_hosts:
-            raise TaskgraphError("it cannot undo the changes to files that ranks on other hosts make")
-        ranks = (self.ranks or 1) if is_launched else 1
+        ranks, is_shared = (self.ranks or 1) if is_launched else 1, self.has_hosts and is_launched
         launch = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), "--no-ulfm", "--relaunches=0"]
         environ = {"PYTHONHASHSEED": "0", **os.environ}
         environ |= {} if self.ranks is None else {variable_of("num_tasks"): str(self.ranks)}
-        with tempfile.TemporaryDirectory(prefix="taskgraph-check-") as directory:
-            # The program exits without MPI_Finalize, so Open MPI would leave its shared memory in /dev/shm.
-            environ.setdefault("OMPI_MCA_btl_sm_backing_directory", directory)
-            with files_as_found(environ) as recorded:
+        with _directory(is_shared=is_shared) as directory:
+            if not is_shared:  # the program exits without MPI_Finalize, so Open MPI would leave files in /dev/shm
+                environ.setdefault("OMPI_MCA_btl_sm_backing_directory", directory)
+            with files_as_found(environ, Path(directory) if is_shared else None) as recorded:
                 yield Check(
                     command=[*launch, *self.options, "--", *self.program] if is_launched else self.program,
                     plan=CheckPlan(0, steps, self.job, directory),
@@ -161,3 +162,17 @@ def _installed(distributions: Iterable[str]) -> Facts:
         with suppress(importlib.metadata.PackageNotFoundError):
             found[_INSTALLED + name] = importlib.metadata.version(name)
     return found
+
+
+@contextmanager
+def _directory(*, is_shared: bool) -> Iterator[str]:
+    """Yield a directory for the checkpoint and the records, which all ranks can reach."""
+    home = Path.cwd() / HOME if is_shared else None
+    if home is not None:
+        home.mkdir(0o700, exist_ok=True)
+    try:
+        with tempfile.TemporaryDirectory(prefix="taskgraph-check-", dir=home, ignore_cleanup_errors=True) as directory:
+            yield directory
+    finally:
+        if home is not None:
+            remove_if_empty(home)

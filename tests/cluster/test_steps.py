@@ -38,6 +38,25 @@ def test_a_script_goes_on(lab, submit, expected, event, said):
     assert_nothing_left(lab, ["n1", "n3"])
 
 
+def test_the_check_runs_on_all_hosts_and_undoes_their_files(lab, submit):
+    folder = lab.directory / f"checked-{time.time_ns()}"
+    folder.mkdir()
+    (folder / "script.py").write_text(
+        "import os\nimport numpy as np\nfrom mpi4py import MPI\nimport taskgraph as tg\n"
+        "u = np.zeros(9)\n"
+        "for step in tg.steps(25):\n"
+        "    u += MPI.COMM_WORLD.allreduce(step)\n"
+        "    with open(f'log.{os.uname().nodename}', 'a') as log:\n"
+        "        print(step, file=log)\n"
+    )
+    command = [sys.executable, "-m", "taskgraph", "run", "--check", "--checkpoint", "saved", "script.py"]
+    job = submit(command, "--nodes=2", "--ntasks-per-node=1", f"--chdir={folder}")
+    assert job.finish() == "COMPLETED" and "taskgraph: verified" in job.text(), job.text()
+    assert [path.read_text().split() for path in folder.glob("log.*")] == [list(map(str, range(25)))] * 2
+    assert list(folder.glob(".taskgraph-outputs/*check*")) == []
+    assert_nothing_left(lab, ["n1", "n2"])
+
+
 def test_an_array_of_a_generated_script_is_a_chain_whose_last_link_finds_the_job_finished(lab, expected):
     script, out, place = (lab.directory / f"chain.{suffix}" for suffix in ("sh", "txt", "saved"))
     options = ["--hosts", "3", "--checkpoint", place, f"--directive=--output={out}", PROGRAM, "30"]
