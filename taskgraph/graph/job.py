@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,13 @@ from taskgraph.ids import TaskId
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.replicas import Encoded, JobDefinition
 from taskgraph.tasks.linkage import Linkage
+
+_NOT_STARTED = (
+    "job.is_main is False in every process until start() has returned. To do something once at the start, call "
+    "ctx.on_commit in epoch 0 of task 0"
+)
+
+log = logging.getLogger(__name__)
 
 
 class Job(BaseJob):
@@ -81,7 +89,7 @@ class Job(BaseJob):
     _runs_ahead = True
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
-    _is_main = False
+    _is_main: bool | None = None
 
     def __init__(
         self,
@@ -147,6 +155,9 @@ class Job(BaseJob):
     @property
     def is_main(self) -> bool:
         """Whether the job has finished, and this is the one process that should print or store its results."""
+        if self._is_main is None:
+            self._is_main = False
+            log.warning(_NOT_STARTED)
         return self._is_main
 
     def _take_results(self, results: Mapping[TaskId, Encoded], is_main: bool) -> None:

@@ -109,3 +109,9 @@ def test_only_the_main_process_has_the_results_if_the_job_says_so(mpirun, fault)
     assert done.status == 0, done
     assert done.stdout.count(f"True {right()}") == 1, done
     assert done.stdout.count("with results='main' only the main process") == 3 - bool(fault), done
+
+
+def test_asking_for_the_main_process_before_the_start_gets_one_warning(caplog):
+    job = tg.Job("early", 1, epochs=1)
+    assert [job.is_main, job.is_main] == [False, False]
+    assert caplog.text.count("job.is_main is False in every process until start() has returned") == 1
