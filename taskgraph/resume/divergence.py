@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.protocol.paths import matches
+from taskgraph.protocol.paths import differing, matches
 from taskgraph.resume.clocks import is_name_of_time, times_among
 from taskgraph.state.excerpts import UNREAD, Excerpt, Excerpts, changed
 
@@ -104,6 +104,8 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
         path: _classify(path, before.get(path), first[path], second[path], given) for path in changed(first, second)
     }
     found |= dict.fromkeys(_following_from_rounding(found, first, second), Agreement.DOUBTFUL)
+    for path in differing(first, second, lambda one, other: one.digest == other.digest, only_common=True):
+        found.setdefault(path, _classify_unseen(path, first[path], given))
     worst = max(found.values(), default=Agreement.SAME)
     if worst is Agreement.SAME and not _has_computed(before, first, second, given):
         return StepComparison(Agreement.UNKNOWN)
@@ -141,6 +143,13 @@ def _classify(path: str, before: Excerpt | None, first: Excerpt, second: Excerpt
         is_doubtful = is_unwritten or _may_be_table_of_times(before, first, second, given, is_named=is_named_time)
     else:
         is_doubtful = _may_be_measured(first, second, given)
+    return Agreement.DOUBTFUL if is_doubtful else Agreement.DIFFERENT
+
+
+def _classify_unseen(path: str, excerpt: Excerpt, given: Circumstances) -> Agreement:
+    """Judge an array that differs only outside its excerpt. By how much is unknown, so any cause may explain it."""
+    has_cause = given.reads_clocks or given.makes_empty_arrays or (given.rounding_cause and excerpt.precision)
+    is_doubtful = has_cause or excerpt.is_of_library or matches(path, given.excused)
     return Agreement.DOUBTFUL if is_doubtful else Agreement.DIFFERENT
 
 

@@ -7,10 +7,11 @@ import sys
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from itertools import compress, count, islice
-from math import gcd
+from math import gcd, prod
 from typing import Any, NamedTuple
 
 import numpy as np
+import xxhash
 from numpy.typing import NDArray
 
 from taskgraph.protocol.paths import differing
@@ -27,6 +28,11 @@ MOST_ARRAYS, MOST_OBJECTS = 1000, 10_000
 """The search ends after so many. What is nearer to a variable comes first."""
 _MOST_COPIED = 1 << 20
 """An array that NumPy can read only as a whole counts up to so many bytes."""
+
+MOST_DIGESTED = 64 << 20
+"""A larger array gets no digest, since that would add a pass over all its memory to each snapshot."""
+SAMPLED = -1
+"""Stands in place of the digest of an array of which only the excerpt is known."""
 
 _NUMBERS = frozenset({bool, int, float})
 _BFLOAT16 = 2.0**-7
@@ -47,6 +53,8 @@ class Excerpt(NamedTuple):
         Whether it is an array or a tensor, and whether the nearest object around it is one of a library.
     is_on_device
         Whether it lies in the memory of a device, such as a GPU.
+    digest
+        Covers the elements that `numbers` lacks, or is `SAMPLED`. 0: it lacks none, or no digest was asked for.
     """
 
     form: object
@@ -55,6 +63,7 @@ class Excerpt(NamedTuple):
     is_array: bool = False
     is_of_library: bool = False
     is_on_device: bool = False
+    digest: int = 0
 
     @property
     def values(self) -> NDArray[np.float64]:
@@ -76,7 +85,11 @@ def some_of(array: NDArray[Any], most: int) -> Any:
 
 
 def excerpts_of(
-    roots: Mapping[str, object], *, of_libraries: Container[str] = (), but: Container[int] | None = None
+    roots: Mapping[str, object],
+    *,
+    of_libraries: Container[str] = (),
+    but: Container[int] | None = None,
+    digests: bool = False,
 ) -> dict[str, Excerpt]:
     """Return excerpts of the values that some variables lead to.
 
@@ -86,6 +99,8 @@ def excerpts_of(
         The variables that belong to a library.
     but
         The ids of objects to skip. If it is given, the objects of libraries are skipped too, except for their arrays.
+    digests
+        Whether arrays also get a digest, which shows a difference in any single element.
     """
     todo = collections.deque((path, value, path in of_libraries) for path, value in roots.items())
     found: dict[str, Excerpt] = {}
@@ -100,7 +115,8 @@ def excerpts_of(
         with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
             excerpt, parts = _look_at(value, enters_libraries=but is None)
             if excerpt is not None:
-                found[path] = excerpt._replace(is_of_library=in_library)
+                digest = _digest(value, excerpt) if digests and excerpt.is_array else 0
+                found[path] = excerpt._replace(is_of_library=in_library, digest=digest)
                 arrays += excerpt.is_array
             within = in_library if is_standard(type(value)) else not is_of_program(type(value).__module__)
             todo.extend((path + label, one, within) for label, one in parts if _may_count(one, within))
@@ -185,6 +201,20 @@ def _of_data(value: Any, kind: Kind) -> Excerpt | None:
         return excerpt and excerpt._replace(is_on_device=True)
     size = size_of_data(value) if is_data(value) else value.nbytes
     return _of_array(np.asarray(value)) if 0 < size <= _MOST_COPIED else None
+
+
+def _digest(value: Any, excerpt: Excerpt) -> int:
+    """Return the field `digest` for the excerpt of an array, a tensor or a table."""
+    assert isinstance(excerpt.form, tuple)
+    if prod(excerpt.form) <= MOST_ELEMENTS:
+        return 0
+    if excerpt.is_on_device:
+        return SAMPLED
+    memory = None if isinstance(value, np.ndarray) else (kind_of(value) or Kind()).memory(value)
+    array = np.asarray(value) if memory is None else memory.array
+    if array.nbytes > MOST_DIGESTED or array.dtype.char in "gG":  # a long double has padding bytes of any value
+        return SAMPLED
+    return xxhash.xxh3_64_intdigest(np.ascontiguousarray(array).ravel().view(np.uint8).data)
 
 
 def changed(before: Excerpts, after: Excerpts) -> list[str]:

@@ -319,7 +319,7 @@ class Variables(LoopState):
             with suppress(UsageError):  # a boundary says so
                 roots[path] = one.kind.borrow(one)[0]
         of_libraries = {*(one.path for one in (*self._nameless, *self._enclosed.cells)), *libraries.globals}
-        return excerpts_of(roots, of_libraries=of_libraries)
+        return excerpts_of(roots, of_libraries=of_libraries, digests=True)
 
     def names_used(self) -> set[str]:
         """Return the names of the attributes and functions that the code of the program uses."""

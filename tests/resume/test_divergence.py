@@ -21,7 +21,7 @@ CAUSES = st.sampled_from(["", THREADS, REDUCTION, DEVICE])
 
 
 def judged(before, first, second, *, of_libraries=(), **circumstances):
-    states = (excerpts_of(one, of_libraries=of_libraries) for one in (before, first, second))
+    states = (excerpts_of(one, of_libraries=of_libraries, digests=True) for one in (before, first, second))
     return compare(*states, Circumstances(**circumstances))
 
 
@@ -142,3 +142,14 @@ def test_an_excerpt_is_short_for_an_array_of_any_shape(shape):
 def test_the_name_of_a_time_is_known_by_its_words(name):
     assert is_name_of_time(name)
     assert not any(map(is_name_of_time, ["timestep", "sleep", "particles", "theta", "items"]))
+
+
+@given(st.integers(0, 19_999), CAUSES, st.booleans())
+def test_a_difference_in_a_single_element_of_an_array_is_never_agreement(index, cause, is_transposed):
+    before, first, second = (noise(20_000, seed) for seed in (0, 1, 1))
+    second[index] += 50
+    states = [{"u": u.reshape(100, 200).T if is_transposed else u} for u in (before, first, second)]
+    agreement, paths = judged(*states, rounding_cause=cause)
+    assert paths == ("u",)
+    assert agreement >= (Agreement.DOUBTFUL if cause else Agreement.DIFFERENT)
+    assert judged(*states[:2], states[1]).agreement is Agreement.SAME
