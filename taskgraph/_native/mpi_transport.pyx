@@ -208,8 +208,17 @@ cdef class MpiTransport(MpiSender):
 
     @property
     def is_receiving(self):
-        """Whether a long value is on its way to this rank."""
-        return self.receives.payloads > 0
+        """Whether a long value is on its way to this rank.
+
+        Those of older generations do not count. If the host of their sender has fallen silent, MPI reports no error,
+        and their receives stay open forever.
+        """
+        cdef int i
+        for i in range(self.receives.count):
+            if self.receives.entries[i].arriving != NULL:
+                if (<Arriving>self.receives.entries[i].arriving).generation >= self.generation:
+                    return True
+        return False
 
     def peer(self, int rank):
         """Return the connection to `rank`. The first call opens the receive for messages from it."""

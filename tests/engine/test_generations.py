@@ -25,6 +25,11 @@ def test_a_peer_that_died_is_told_once_and_nothing_waits_for_it(mpirun):
     assert done.stdout.splitlines() == ["rank 0: lost [1]"]
 
 
+def test_nobody_waits_for_the_rest_of_a_value_of_an_older_generation(mpirun):
+    done = mpirun.run(PROGRAM, ranks=2, args=["silent"])
+    assert done.stdout.splitlines() == ["rank 1: is receiving False"]
+
+
 def test_the_abort_word_ends_waits_of_older_generations_only(mpirun):
     done = mpirun.run(PROGRAM, ranks=2, args=["aborted"])
     assert done.stdout.splitlines() == ["rank 0: aborted", "rank 0: goes on"]

@@ -7,6 +7,7 @@ import time
 
 import numpy as np
 
+from taskgraph import trace
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
 from taskgraph._native.mpi_transport import MpiTransport
 from taskgraph.errors import EpochAborted
@@ -121,6 +122,21 @@ def lost(me):
     me.say("lost", me.lost)
 
 
+def silent(me):
+    """Rank 0 stops between the header of a large value and its payload, as if its host had fallen silent."""
+    if me.rank == 0:
+        trace.hook = lambda point, detail: me.comm.Barrier() if point == "send.middle" else None
+        me.listen()  # an epoch takes the hook when it begins
+        me.transport.peer(1).send(1, 5, np.ones(LARGE), False)
+        me.transport.finish_sends()
+    else:
+        me.until(lambda: me.transport.is_receiving)
+        me.transport.adopt(1)
+        me.say("is receiving", me.transport.is_receiving)
+        me.comm.Barrier()
+        me.until(lambda: me.strays)
+
+
 def aborted(me):
     """The word names a generation above this rank's; then one that this rank has."""
     if me.rank == 0:
@@ -139,7 +155,7 @@ def aborted(me):
 
 
 me = Rank()
-{"old": old, "early": early, "lost": lost, "aborted": aborted}[sys.argv[1]](me)
+{"old": old, "early": early, "lost": lost, "silent": silent, "aborted": aborted}[sys.argv[1]](me)
 sys.stdout.flush()
 if sys.argv[1] == "lost":
     os._exit(0)
