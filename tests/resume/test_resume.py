@@ -133,7 +133,7 @@ def test_what_is_gone_is_dropped(run, caplog):
     ("edit", "said"),
     [
         (("np.zeros(3)", "np.zeros(4)"), r"model.w is changed by the loop, and began as float64 \(3,\), but now as"),
-        (("decay", "damping"), "decay is changed by the loop, and gone from the program, while damping would begin"),
+        (("decay", "damping"), "decay is changed by the loop, and gone from the program, while damping would start"),
         ((".w ", ".weights "), "model.w is changed by the loop, and gone from the program, while model.weights"),
     ],
 )
