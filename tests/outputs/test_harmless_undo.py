@@ -120,7 +120,7 @@ def test_a_write_ahead_log_is_not_cut_beneath_a_reader(tmp_path, options):
         reader.execute("select * from rows").fetchall()
         done = resumed(script, **options)
         assert [step for (step,) in reader.execute("select * from rows")] == [*range(8), 5, 6, 7]
-    assert is_named(done, "rows.db", reasons.LOCKED)
+    assert is_named(done, "rows.db, rows.db-wal", reasons.LOCKED)
 
 
 @needs_library
