@@ -53,8 +53,10 @@ def on_small_disk(folder, megabytes, commands):
 
 def is_named(done, path, why):
     """Return whether a job has warned of a file, and has said so again at its end, before any verdict."""
-    lines = (line for line in done.stderr.splitlines() if line.startswith("taskgraph:") or "differ" in line)
-    *earlier, last = (line for line in lines if not line.startswith(("taskgraph: verified", "taskgraph: not verified")))
+    lines = [line for line in done.stderr.splitlines() if line.startswith("taskgraph:") or "differ" in line]
+    while lines[-1].startswith(("taskgraph: verified", "taskgraph: not verified", "taskgraph: NOT PROTECTED")):
+        lines.pop()
+    *earlier, last = lines
     return any(path in line and f"({why})" in line for line in earlier) and path in last and "may differ" in last
 
 
