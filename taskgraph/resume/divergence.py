@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from taskgraph.protocol.paths import differing, matches
 from taskgraph.resume.clocks import is_name_of_time, times_among
-from taskgraph.state.excerpts import UNREAD, Excerpt, Excerpts, changed
+from taskgraph.state.excerpts import SAMPLED, UNREAD, Excerpt, Excerpts, changed
 
 _ROUNDING_ULPS = 256
 """Reordering a sum of n terms changes it by about sqrt(n) units in the last place."""
@@ -112,6 +112,15 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
     return StepComparison(worst, tuple(path for path in found if found[path] is worst))
 
 
+def rests_on_samples(outcome: StepComparison, excerpts: Excerpts) -> bool:
+    """Return whether an agreement leaves elements uncompared.
+
+    Rounding changes a digest as any other difference does, so only the excerpt of a rounded value has been judged.
+    """
+    is_rounded_in_part = outcome.agreement is Agreement.ROUNDED and any(excerpts[path].digest for path in outcome.paths)
+    return is_rounded_in_part or any(excerpt.digest == SAMPLED for excerpt in excerpts.values())
+
+
 def rounding_error(first: Excerpt, second: Excerpt) -> float | None:
     """Return the relative difference of two values if it is within the precision of their type, or else None."""
     if not _are_comparable_floats(first, second):
@@ -147,9 +156,10 @@ def _classify(path: str, before: Excerpt | None, first: Excerpt, second: Excerpt
 
 
 def _classify_unseen(path: str, excerpt: Excerpt, given: Circumstances) -> Agreement:
-    """Judge an array that differs only outside its excerpt. By how much is unknown, so any cause may explain it."""
+    """Judge a value that differs only outside its excerpt. By how much is unknown, so any cause may explain it."""
     has_cause = given.reads_clocks or given.makes_empty_arrays or (given.rounding_cause and excerpt.precision)
-    is_doubtful = has_cause or excerpt.is_of_library or matches(path, given.excused)
+    may_be_text = not excerpt.numbers
+    is_doubtful = has_cause or may_be_text or excerpt.is_of_library or matches(path, given.excused)
     return Agreement.DOUBTFUL if is_doubtful else Agreement.DIFFERENT
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.protocol.paths import differing
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_without_caches, named
@@ -26,14 +27,17 @@ MOST_ELEMENTS = 128
 """About so many elements of an array count, and so many of the last items of a list."""
 MOST_ARRAYS, MOST_OBJECTS = 1000, 10_000
 """The search ends after so many. What is nearer to a variable comes first."""
+_MOST_ENTRIES = MOST_OBJECTS // 10
+"""The number of entries of one dict or set that are searched."""
 _MOST_COPIED = 1 << 20
 """An array that NumPy can read only as a whole counts up to so many bytes."""
 
 MOST_DIGESTED = 64 << 20
 """A larger array gets no digest, since that would add a pass over all its memory to each snapshot."""
 SAMPLED = -1
-"""Stands in place of the digest of an array of which only the excerpt is known."""
+"""Stands in place of the digest of a value of which only the excerpt is known."""
 
+_SEQUENCES = (list, tuple, collections.deque)
 _NUMBERS = frozenset({bool, int, float})
 _BFLOAT16 = 2.0**-7
 
@@ -100,7 +104,7 @@ def excerpts_of(
     but
         The ids of objects to skip. If it is given, the objects of libraries are skipped too, except for their arrays.
     digests
-        Whether arrays also get a digest, which shows a difference in any single element.
+        Whether arrays and long containers also get a digest, which shows a difference in any single element.
     """
     todo = collections.deque((path, value, path in of_libraries) for path, value in roots.items())
     found: dict[str, Excerpt] = {}
@@ -115,11 +119,13 @@ def excerpts_of(
         with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
             excerpt, parts = _look_at(value, enters_libraries=but is None)
             if excerpt is not None:
-                digest = _digest(value, excerpt) if digests and excerpt.is_array else 0
-                found[path] = excerpt._replace(is_of_library=in_library, digest=digest)
+                excerpt = excerpt._replace(is_of_library=in_library)
+                found[path] = excerpt._replace(digest=_digest(value, excerpt)) if digests else excerpt
                 arrays += excerpt.is_array
             within = in_library if is_standard(type(value)) else not is_of_program(type(value).__module__)
             todo.extend((path + label, one, within) for label, one in parts if _may_count(one, within))
+    if todo and digests:
+        found["further values"] = Excerpt("not reached", digest=SAMPLED)
     return found
 
 
@@ -153,12 +159,12 @@ def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Par
         return _of_data(value, kind or Kind()), () if kind is None else kind.parts(value)
     if kind is None:
         return None, ()
-    if cls in (list, tuple, collections.deque):
+    if cls in _SEQUENCES:
         return _of_sequence(value)
     if kind.has_hidden_state:
         return Excerpt(checksum(kind.hidden(value))), ()
     if kind is DICT or cls is set:
-        return Excerpt(len(value)), islice(kind.parts(value), MOST_OBJECTS // 10)
+        return Excerpt(len(value)), islice(kind.parts(value), _MOST_ENTRIES)
     if not (enters_libraries or is_of_program(cls.__module__) or cls.__module__ == "types"):
         return None, ()
     return None, named(attributes_without_caches(value)) if kind is OBJECT else kind.parts(value)
@@ -204,7 +210,21 @@ def _of_data(value: Any, kind: Kind) -> Excerpt | None:
 
 
 def _digest(value: Any, excerpt: Excerpt) -> int:
-    """Return the field `digest` for the excerpt of an array, a tensor or a table."""
+    """Return the field `digest` for the excerpt of a value."""
+    if excerpt.is_array:
+        return _digest_of_array(value, excerpt)
+    if type(value) in _SEQUENCES:
+        is_cut = len(value) > MOST_ELEMENTS
+        return (checksum_of_atoms(list(value)) or SAMPLED) if is_cut else 0
+    if isinstance(value, dict | set):
+        # The numbers in a set have no paths, so only a digest shows them. Libraries keep sets of addresses.
+        is_cut, is_own_set = len(value) > _MOST_ENTRIES, type(value) is set and not excerpt.is_of_library
+        digest = checksum_of_atoms(value) if is_cut or is_own_set else 0
+        return SAMPLED if is_cut and not digest else digest
+    return 0
+
+
+def _digest_of_array(value: Any, excerpt: Excerpt) -> int:
     assert isinstance(excerpt.form, tuple)
     if prod(excerpt.form) <= MOST_ELEMENTS:
         return 0

@@ -20,8 +20,8 @@ from pathlib import Path
 
 from taskgraph.notices import say
 from taskgraph.protocol.paths import listed, outermost
-from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare
-from taskgraph.state.excerpts import SAMPLED, Excerpt, Excerpts
+from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare, rests_on_samples
+from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.verification import Verification
@@ -138,9 +138,7 @@ class RepeatedStep:
         given = given._replace(rounding_cause=cause, longest_s=longest_s, excused=verification.excused)
         own = compare(self._before, self._first, excerpts, given)
         self._before = self._first = {}
-        (is_sampled,) = meetings.meet(
-            "after the repeated step", any(one.digest == SAMPLED for one in excerpts.values())
-        )
+        (is_sampled,) = meetings.meet("after the repeated step", rests_on_samples(own, excerpts))
         names = listed(outermost(own.paths)) + (f" on rank {meetings.rank}" if meetings.rank else "")
         worst, names = meetings.highest(
             own.agreement, f"{names}, which {cause} can cause" if own.agreement is Agreement.ROUNDED else names
@@ -153,7 +151,7 @@ class RepeatedStep:
             case Agreement.SAME | Agreement.ROUNDED:
                 how = "gave the same values" if worst == Agreement.SAME else f"differs only by rounding in {names}"
                 if is_sampled:
-                    how += ", judging large arrays and those on devices by samples"
+                    how += " (some values were only sampled)"
                 self._say(f"{step} was repeated and {how}")
                 verification.agreed(f"{step} was repeated and {how}")
             case Agreement.DOUBTFUL:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import time
 
 import numpy as np
@@ -11,7 +12,8 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.resume.clocks import is_name_of_time
-from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare
+from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare, rests_on_samples
+from taskgraph.state import excerpts
 from taskgraph.state.excerpts import MOST_ELEMENTS, excerpts_of
 
 SCALES = st.sampled_from([1e-30, 1e-6, 1.0, 1e20])
@@ -153,3 +155,36 @@ def test_a_difference_in_a_single_element_of_an_array_is_never_agreement(index, 
     assert paths == ("u",)
     assert agreement >= (Agreement.DOUBTFUL if cause else Agreement.DIFFERENT)
     assert judged(*states[:2], states[1]).agreement is Agreement.SAME
+
+
+@given(
+    st.integers(0, 2999), st.sampled_from([list, tuple, collections.deque, set, lambda items: dict(enumerate(items))])
+)
+def test_a_difference_in_a_single_item_of_a_container_is_never_agreement(index, container):
+    before, first, second = (noise(3000, seed).tolist() for seed in (0, 1, 1))
+    second[index] += 50
+    states = [{"items": container(items), "u": np.full(3, items is before)} for items in (before, first, second)]
+    assert judged(*states).agreement >= Agreement.DOUBTFUL
+    assert judged(*states[:2], states[1]).agreement is Agreement.SAME
+
+
+@pytest.mark.parametrize(
+    ("value", "error", "is_sampled"),
+    [
+        (np.ones(1000), 0, False),
+        (np.ones(1001), 0, True),
+        (np.ones(100), 1e-15, False),
+        (np.ones(1000), 1e-15, True),
+        ([0.5] * 5000, 0, False),
+        ([[0.5] for _ in range(MOST_ELEMENTS)], 0, False),
+        ([[0.5] for _ in range(MOST_ELEMENTS + 1)], 0, True),
+        ({key: [0.5] for key in range(1001)}, 0, True),
+        ([[np.ones(1) for _ in range(100)] for _ in range(11)], 0, True),
+    ],
+)
+def test_an_agreement_says_whether_it_has_left_elements_uncompared(monkeypatch, value, error, is_sampled):
+    monkeypatch.setattr(excerpts, "MOST_DIGESTED", 8000)
+    first, second = {"u": np.ones(3), "v": value}, {"u": np.ones(3), "v": value + error if error else value}
+    outcome = judged({"u": np.zeros(3)}, first, second, rounding_cause=THREADS)
+    assert outcome.agreement is (Agreement.ROUNDED if error else Agreement.SAME)
+    assert rests_on_samples(outcome, excerpts_of(second, digests=True)) == is_sampled

@@ -65,9 +65,10 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
             "u += 1 + 1e-15 * os.path.exists('once.')",
             r"verified: .* differs only by rounding in u, ",
         ),
+        ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)$"),
         ("total += 1", r"not verified: step 4 was repeated, but has changed no numbers"),
     ],
-    ids=["a hidden generator", "a timer", "rounding", "a counter"],
+    ids=["a hidden generator", "a timer", "rounding", "a sample", "a counter"],
 )
 def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
     source = f"""
