@@ -166,6 +166,17 @@ def test_openmm_says_that_a_barostat_takes_another_way(tmp_path):
     assert "lacks the counters of its barostat" in done.stderr
 
 
+def test_a_repeated_step_finds_the_coefficient_that_fipy_lets_lag_behind(tmp_path):
+    need("fipy")
+    text = (PROGRAMS / "fipy_diffusion.py").read_text().replace("constrain(time", "constrain(1 + time")
+    text = text.replace("range(2)", "range(1)")
+    plain = run_plainly(script_in(tmp_path / "plain", without_taskgraph(text)), Case())
+    options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=0 step=17", "env": ENV}
+    done = run(script_in(tmp_path / "job", text), ranks=1, **options)
+    assert result_in(done.stdout) != result_in(plain)
+    assert "NOT PROTECTED: step 15 was repeated and gave other values to phi.value" in done.stderr
+
+
 def test_lammps_is_not_protected(tmp_path):
     need("lammps")
     done = run(script_in(tmp_path / "job", (PROGRAMS / "lammps_melt.py").read_text()), env=ENV)

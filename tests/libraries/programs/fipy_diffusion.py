@@ -6,7 +6,7 @@ import taskgraph as tg  # added
 
 mesh, time = Grid1D(nx=20, dx=1.0), Variable(0.0)
 phi = CellVariable(mesh=mesh, value=0.0, hasOld=True)
-phi.constrain(1 + time, mesh.facesLeft)
+phi.constrain(time, mesh.facesLeft)
 equation = TransientTerm() == DiffusionTerm(coeff=1 + phi.faceValue) - 0.1 * phi.old
 frames = []
 for step in tg.steps(30):
@@ -16,4 +16,4 @@ for step in tg.steps(30):
     phi.updateOld()
     for _sweep in range(2):
         equation.sweep(var=phi, dt=0.5)
-print("RESULT", phi.value.round(11).tolist(), frames[0].value.sum())  # a first sweep rounds in another way
+print("RESULT", phi.value.tolist(), frames[0].value.sum())
