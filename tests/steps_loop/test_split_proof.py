@@ -125,7 +125,7 @@ def test_repeating_values_prove_nothing_but_symmetric_ones_do(field, expected):
 @pytest.mark.torch
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_slabs_of_a_tensor_are_proven_too(dtype):
-    import torch
+    torch = pytest.importorskip("torch")  # the environment of `make conda-test` lacks it
 
     from taskgraph.state.adapter import load_adapters
 
