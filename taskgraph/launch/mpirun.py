@@ -209,8 +209,11 @@ def launch_line(
         words += _open_mpi(launcher, where, options, environ)
         for variable in _passed_on(environ):
             words += ["-x", variable]
-    elif where.slots:
-        words += ["-hosts", ",".join(f"{host}:{slots}" for host, slots in where.slots.items())]
+    else:
+        # Hydra always oversubscribes, and rejects this option of Open MPI, which many commands carry out of habit.
+        options = [option for option in options if option not in ("--oversubscribe", "-oversubscribe")]
+        if where.slots:
+            words += ["-hosts", ",".join(f"{host}:{slots}" for host, slots in where.slots.items())]
     return [*words, "-n", str(where.ranks), *options, *program]
 
 

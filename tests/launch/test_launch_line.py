@@ -98,6 +98,11 @@ def test_only_open_mpi_5_survives_ranks_and_is_told_to():
     assert lines[2] == ["/mpi/mpiexec", "-n", "2", "p"]
 
 
+def test_hydra_does_not_get_the_option_that_lets_open_mpi_oversubscribe():
+    line = launch_line(HYDRA, Where(ranks=8, cores=4), ["--oversubscribe", "-l"], ["p", "--oversubscribe"], {})
+    assert line == ["/mpi/mpiexec", "-n", "8", "-l", "p", "--oversubscribe"]
+
+
 def test_tcp_is_left_out_where_all_ranks_are_on_one_machine(tmp_path):
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "openmpi-mca-params.conf").touch()
