@@ -56,6 +56,12 @@ def say(*values):
 
 """
 
+WITHOUT_SEGMENTS = """
+        from taskgraph.system.mpi_files import remove_own_segments
+        comm.Barrier(), remove_own_segments(os.environ)
+"""
+"""For a program that ends before its loop. No keeper runs yet, so MPICH would leave its shared memory behind."""
+
 
 def write(folder, source):
     """Write a script into a folder, and return its path."""

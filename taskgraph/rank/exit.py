@@ -198,10 +198,13 @@ class _Exit:
             self._note_driver(status)
 
     def _note_driver(self, status: int | None) -> None:
-        """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success."""
+        """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success.
+
+        With other launchers only a failure is noted, since Hydra reports ``sys.exit(9)`` as it reports SIGKILL.
+        """
         with suppress(UsageError):  # the job says what is wrong with the option
             attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
-            if attempt is not None and rank is not None and survives(os.environ):
+            if attempt is not None and rank is not None and (status or survives(os.environ)):
                 attempt.note_driver(rank, status)
 
     def done_with_job(self, patience_s: float = BARRIER_S) -> None:

@@ -15,7 +15,7 @@ from taskgraph.outputs import reasons
 from taskgraph.outputs.records import HOME
 from tests.outputs.test_file_laws import PRELOADED, is_named
 from tests.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree
-from tests.scripts import run, write
+from tests.scripts import WITHOUT_SEGMENTS, run, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
 
@@ -88,12 +88,14 @@ def test_a_relaunch_without_a_state_keeps_the_backup_that_it_removes(tmp_path):
     (tmp_path / "out").mkdir(), (tmp_path / "out/result").write_text("of last week")
     source = """
         import shutil
-        shutil.rmtree("out.bak", ignore_errors=True), os.rename("out", "out.bak"), os.mkdir("out")
+        if comm.rank == 0:
+            shutil.rmtree("out.bak", ignore_errors=True), os.rename("out", "out.bak"), os.mkdir("out")
+        comm.Barrier()
         die_once(rank=0)
         for step in tg.steps(2):
             pass
     """
-    done = run(write(tmp_path, source), ranks=1)
+    done = run(write(tmp_path, WITHOUT_SEGMENTS + source), ranks=2)
     assert (done.status, kept(tmp_path)) == (0, b"of last week"), done
     assert "out.bak/result" in done.stderr
 

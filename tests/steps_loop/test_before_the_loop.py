@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from taskgraph.system.driver_source import shows_steps
-from tests.scripts import LIMIT_S, run, start, write
+from tests.scripts import LIMIT_S, WITHOUT_SEGMENTS, run, start, write
 
 
 @pytest.mark.essential
@@ -119,3 +119,16 @@ def test_stacks_shows_the_main_thread_of_a_rank_that_waits_within_the_loop(tmp_p
         (tmp_path / "seen").touch()
         job.finish(LIMIT_S)
     assert shown.stdout.count("in <module>") == 2, shown
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("ending", "status"), [("die_once(rank=1)", 0), ("comm.rank and sys.exit(9)", 9)])
+def test_a_kill_before_the_loop_is_told_from_an_exit_with_the_number_of_its_signal(tmp_path, ending, status):
+    source = f"""
+        comm.Barrier()
+        {ending}
+        for step in tg.steps(2):
+            pass
+    """
+    done = run(write(tmp_path, WITHOUT_SEGMENTS + source), ranks=2)
+    assert (done.status, "launching it again" in done.stderr) == (status, status == 0), done

@@ -158,6 +158,12 @@ class Attempt(SupervisedAttempt):
             ),
         )
 
+    @property
+    def has_exited_early(self) -> bool:
+        """Whether a rank of this machine has exited by itself before any job."""
+        notes = map(read_note, self.directory.glob(f"{self.number}.0.driver.*"))
+        return any(note.partition("\n")[2].strip() for note in notes)
+
     def _programs(self) -> Iterator[Path]:
         """Yield the file of each rank on this machine that has ended the job."""
         return self.directory.glob(f"{self.number}.{self.job}.program.*")

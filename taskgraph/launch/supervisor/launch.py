@@ -40,11 +40,14 @@ class Command:
         True if this process has a child for as long as any rank runs.
     is_crowded
         True if some host has more ranks than cores.
+    is_hydra
+        True for the launcher of MPICH and the MPIs that derive from it.
     """
 
     line: Sequence[str]
     keeps_children: bool
     is_crowded: bool
+    is_hydra: bool = False
 
 
 @dataclass(kw_only=True)
@@ -337,4 +340,5 @@ class Launch:
         has_process_group = self.torch and not self.ulfm  # that survives no death
         ulfm = needs.recovers_in_place and not (has_process_group or self.without_ulfm)
         line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
-        return Command(line, keeps_children(where, options, environ), where.is_crowded)
+        is_hydra = self.launcher.mpi.name != "Open MPI"
+        return Command(line, keeps_children(where, options, environ), where.is_crowded, is_hydra)

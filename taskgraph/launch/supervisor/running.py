@@ -100,8 +100,12 @@ class Running:
     def outcome(self, status: int, interrupted: int) -> EndedAttempt:
         """Return what is known of the attempt, given the status of its launcher."""
         job = self.attempt.latest_job()
-        # Directories of hosts exist only once the ranks have found each other.
         ended = replace(job.outcome(status, interrupted), is_out_of_memory=killed_for_memory() > self._memory_kills)
+        if self.command.is_hydra and status == signal.SIGKILL and not (ended.reached or job.has_exited_early):
+            # Hydra returns the number of the signal that killed a rank, where other launchers add 128 as a shell does.
+            # Before a job has started, nothing but the status shows that the program did not end by itself.
+            ended = replace(ended, status=128 + status)
+        # Directories of hosts exist only once the ranks have found each other.
         return replace(ended, met=any(_directories(job)), working=_working(job))
 
     def end(self, patience_s: float = LEAVE_S) -> int:
