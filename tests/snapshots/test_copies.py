@@ -93,11 +93,10 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
         NoControl(),
     )
     orders = worker._member.adopt(decision, {0: 0}, [])
-    worker._composing.adopt(decision)
-    worker._maker = None
+    worker._epochs.composing.adopt(decision)
     worker._execute(orders)
     sent.messages.clear()
-    worker._is_computing = True
+    worker._inbox.is_computing = True
     worker._on_copy(0, encode_copy(WHOLE, CommitPoint(generation=0, safe=2, committed_called=2)))
     assert snapshots.done == [("record", 2), ("store", SnapshotId(0, 4, 0), [b"the bytes"])]
     assert sent.messages == [(0, Topic.ACK)]

@@ -1,0 +1,197 @@
+"""The snapshots of a rank: taking them, sending their copies to backups, and storing the copies of other ranks."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from taskgraph import trace
+from taskgraph._native.bundles import bundled, unbundled
+from taskgraph.engine.worker.inbox import Inbox
+from taskgraph.engine.worker.rank_messenger import RankMessenger
+from taskgraph.engine.worker.shared_copies import SharedCopies
+from taskgraph.ids import Epoch, Rank
+from taskgraph.protocol import messages as do
+from taskgraph.protocol.fast_member import FastMember
+from taskgraph.protocol.messages import Copy, RankActions, Topic
+from taskgraph.record.activity import counts_as
+from taskgraph.snapshots.copies import ArrivedCopy, are_pieces, decode_copy
+from taskgraph.snapshots.replicas import Replicas
+from taskgraph.snapshots.snapshot_interface import SnapshotStore
+from taskgraph.system.transport import Transport
+
+
+class Copying:
+    """Executes the member's actions for snapshots and their copies, and measures what they cost.
+
+    Attributes
+    ----------
+    committer
+        Does the same on the fast path. None: there is no fast path.
+    outbox
+        The copies that consecutive actions send. Those for one rank leave as one message.
+    shared
+        The copies of this generation that wait for pieces of shared state.
+    """
+
+    def __init__(
+        self,
+        member: FastMember,
+        replicas: Replicas,
+        snapshots: SnapshotStore,
+        transport: Transport | None,
+        messenger: RankMessenger,
+        inbox: Inbox,
+    ) -> None:
+        self._member, self._replicas, self._snapshots = member, replicas, snapshots
+        self._transport, self._messenger, self._inbox = transport, messenger, inbox
+        self.committer = snapshots.committer(transport, inbox.queue)
+        self.outbox: dict[Rank, list[list[Any]]] = {}
+        self.shared = SharedCopies(member, snapshots, transport)
+        self._awaits_copies = False
+        """Whether the copies in `outbox` have to arrive before this rank reports its epoch."""
+        self._arrived: ArrivedCopy | None = None
+        self._saving_s = 0.0
+        inbox.release_copies = self._release_copies
+
+    def adopt(self) -> None:
+        """Enter a generation."""
+        self.shared = SharedCopies(self._member, self._snapshots, self._transport)
+
+    def interrupted(self) -> None:
+        """Drop the copies that have not left, as the generation is over."""
+        self.outbox.clear()
+        self._awaits_copies = False
+
+    def spent_s(self) -> float:
+        """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
+        writing_ns = 0 if self.committer is None else self.committer.saving_ns
+        storing_ns = 0 if self._transport is None else self._transport.copying_ns
+        return self._saving_s + (writing_ns + storing_ns) / 1e9
+
+    # ---- as a primary ----
+
+    @counts_as("saving")
+    def take_snapshots(self, action: do.TakeSnapshot) -> RankActions:
+        """Write the snapshots of a boundary."""
+        began = time.monotonic()
+        self._snapshots.take(action, self._replicas)
+        self._saving_s += time.monotonic() - began
+
+        # With `tg.run`, the progress thread cannot move copies during the steps, because the program's libraries may
+        # call MPI at the same time. So they are sent now, while all ranks wait for the commit. No value then has to
+        # queue after them, and the pacing sees their whole cost.
+        self._awaits_copies = self._messenger.is_connected and self._member.has_backups
+        trace.reached("snapshot.complete")
+        return self._member.snapshot_taken()
+
+    @counts_as("saving")
+    def send_copies(self, boundary: Epoch) -> None:
+        """Send the snapshots that compiled code has taken at a boundary to the backups."""
+        saving_s = self._saving_s
+        self._inbox.execute(self._member.copies(boundary))
+        self._saving_s = saving_s  # compiled code counts this time
+
+    @counts_as("saving")
+    def replicate(self, action: do.Replicate) -> None:
+        """Put the copy of a snapshot into the outbox."""
+        trace.reached("replicate.begin")
+        began = time.monotonic()
+        frames = self._snapshots.copy_frames(action)
+        if frames is not None:
+            self.outbox.setdefault(action.to, []).append(frames)
+        self._saving_s += time.monotonic() - began
+
+    @counts_as("saving")
+    def empty_outbox(self) -> None:
+        """Send the copies in the outbox."""
+        assert self._transport is not None
+        began = time.monotonic()
+        outbox, self.outbox = self.outbox, {}
+        awaits, self._awaits_copies = self._awaits_copies, False
+        if self._messenger.is_connected:
+            self._transport.streams_copies = awaits
+        for rank, copies in outbox.items():
+            for frames in bundled(copies):
+                self._transport.send_copy(rank, frames)
+                trace.reached("replicate.sent")
+        if awaits:
+            self._transport.finish_copies()
+        self._saving_s += time.monotonic() - began
+
+    def send_pieces(self, backup: Rank, request: bytes) -> RankActions:
+        """Send the pieces of shared state that a backup has asked for."""
+        assert self._transport is not None
+        if self._messenger.is_connected:  # no stream: during its steps, a loop polls too rarely to move one
+            self._transport.streams_copies = False
+        self.shared.send(backup, request)
+        return ()
+
+    # ---- as a backup ----
+
+    @counts_as("saving")
+    def receive(self, source: Rank, frames: list[Any]) -> None:
+        """Handle a message with copies, or with pieces of shared state. The transport calls this while it waits."""
+        if are_pieces(frames):
+            self._inbox.handle(self._store_pieces, frames)
+        else:
+            self._receive_copies(source, unbundled(frames))
+        if self._inbox.is_computing and self.shared.waiting.copies:
+            self._inbox.handle_all()
+
+    def _receive_copies(self, source: Rank, copies: list[list[Any]]) -> None:
+        if len(copies) > 1 and self.committer is not None:
+            del copies[: self.committer.receive_copies(source, copies)]
+        for copy in map(decode_copy, copies):
+            # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
+            # nothing in the member, so it can be stored during the wait.
+            if self._inbox.is_committing and not self._inbox.queue and self._member.takes_at_once(copy.commit_point):
+                self._inbox.execute(self._copy(source, copy))
+            else:
+                self._inbox.handle(self._copy, source, copy)
+
+    def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        # A copy may be acknowledged only once this host has its shared pieces. While one is waiting, those without
+        # pieces pass through the same list, so that the copies of a task keep their order
+        # (`taskgraph.protocol.shared_pieces`).
+        if not (copy.pieces or self.shared.waiting.copies):
+            return self._accept_copy(source, copy)
+        self.shared.waiting.add(source, copy.snapshot, copy.pieces, copy)
+        return ()
+
+    def _store_pieces(self, frames: list[Any]) -> RankActions:
+        self.shared.store(frames)
+        return ()
+
+    def _release_copies(self) -> bool:
+        """Queue the copies that need not wait for pieces any more, before later messages. Return True if any is."""
+        if self.shared.waiting.copies:
+            self._inbox.queue.extendleft((self._accept_copy, ready) for ready in reversed(self.shared.review()))
+        return bool(self._inbox.queue)
+
+    def _accept_copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        self._arrived = copy
+        return self._member.copy_arrived(
+            source, copy.snapshot, copy.base, copy.commit_point, self._snapshots.held_of(copy.snapshot.task)
+        )
+
+    @counts_as("saving")
+    def store(self, action: do.Store) -> None:
+        """Store the copy that has just arrived.
+
+        This is an action of its own because a commit that is executed before it may free the slot that it needs.
+        """
+        arrived, self._arrived = self._arrived, None
+        assert arrived is not None
+        trace.reached("replicate.arrived")
+        began = time.monotonic()
+        is_stored = self._snapshots.store(arrived)
+        if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
+            self._saving_s += time.monotonic() - began
+        if is_stored:
+            trace.reached("replicate.stored")
+            self._inbox.execute(self._member.stored(action.source, action.snapshot))
+        else:  # the host lacks the snapshot that the change applies to, or the copy was damaged on the way
+            copy = Copy(action.snapshot.task, action.snapshot.boundary).encode()
+            assert self._transport is not None
+            self._transport.send_control(action.source, Topic.WANT_FULL_COPY, 0, copy)
