@@ -56,15 +56,19 @@ cdef extern from *:
         atomic_thread_fence(memory_order_seq_cst);
     }
 
+    /* A CRC is linear, so each of its bits is the parity of some bits of the message. A snapshot of one task checks or
+       makes about 15 words. The eight parities are computed in parallel, whereas each lookup in the usual table has to
+       wait for the one before. */
     static inline uint64_t tg_word(uint64_t fence, uint64_t cycle, uint64_t state)
     {
-        static const uint8_t table[16] = {  /* CRC-8 of a half byte */
-            0x00, 0x97, 0xb9, 0x2e, 0xe5, 0x72, 0x5c, 0xcb, 0x5d, 0xca, 0xe4, 0x73, 0xb8, 0x2f, 0x01, 0x96,
+        static const uint64_t covered[8] = {
+            0x97dce2d585136f00, 0xb865277e8f35b100, 0xe716ac289b780d00, 0xce2d585136f01a00,
+            0x0b865277e8f35b00, 0x170ca4efd1e6b600, 0x2e1949dfa3cd6c00, 0xcbee716ac289b700,
         };
-        uint64_t body = fence << 32 | (cycle & 0xfffff) << 12 | (state & 15) << 8;
-        uint8_t check = 0;
-        for (int shift = 60; shift >= 8; shift -= 4)
-            check = (uint8_t)(check << 4) ^ table[(check >> 4 ^ body >> shift) & 15];
+        uint64_t body = fence << 32 | (cycle & 0xfffff) << 12 | (state & 15) << 8, check = 0;
+        #pragma GCC unroll 8
+        for (int bit = 0; bit < 8; bit++)
+            check |= (uint64_t)__builtin_parityll(body & covered[bit]) << bit;
         return body | check;
     }
 

@@ -863,6 +863,24 @@ def test_every_wrong_bit_of_an_entry_makes_it_no_snapshot(small):
     assert unharmed(slots, held, state)
 
 
+def crc8(message: int) -> int:
+    """The remainder of the long division by x^8 + 0x97, for a message whose last byte is zero."""
+    while message >> 8:
+        message ^= 0x197 << (message.bit_length() - 9)
+    return message
+
+
+@pytest.mark.parametrize("bit", range(12, 64))
+def test_the_word_of_a_slot_ends_in_the_crc_of_its_other_bits(small, bit):
+    slots, held, _ = small
+    whole = 5 << 8  # the state of a complete snapshot
+    message = 1 << bit | whole
+    with open(slots.path / "table", "r+b", buffering=0) as file:
+        for check in range(256):
+            os.pwrite(file.fileno(), struct.pack("<Q", message | check), native.SIZE * (1 + held.slot))
+            assert slots.table.is_whole(held.slot, message >> 12 & 0xFFFFF) == (check == crc8(message))
+
+
 def test_no_wrong_bit_makes_a_snapshot_of_what_is_none(small):
     slots, held, _ = small
     slots.free(held, 2)
