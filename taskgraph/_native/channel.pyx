@@ -640,7 +640,8 @@ cdef class EpochRunner:
         self.running = self.mistake = None
         self.visited = self.finished = self.owed = 0
         self.has_fired = False
-        self.ready.clear()
+        if self.ready:
+            self.ready.clear()
         if self.early:
             self.early.pop(number - 1, None)
             for key, value in self.early.pop(number, {}).items():

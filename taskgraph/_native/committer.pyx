@@ -30,6 +30,16 @@ from taskgraph.errors import EpochAborted
 
 COMMITTED, LEFT, NOT_DONE = _COMMITTED, _LEFT, _NOT_DONE
 
+cdef dict tracing = vars(trace)
+
+
+cdef inline int reached(str point) except -1:
+    """Do the same as `trace.reached`. Looking up ``trace.hook`` would take longer than most steps of a commit."""
+    hook = tracing["hook"]
+    if hook is not None:
+        hook(point, None)
+    return 0
+
 
 @cython.final
 cdef class Committer:
@@ -146,8 +156,7 @@ cdef class Committer:
         for writer in self.writers:
             if not writer.write(boundary, self.generation, self.fast.called << self.note_bits):
                 return False
-        if trace.hook is not None:
-            trace.hook("snapshot.complete", None)
+        reached("snapshot.complete")
         if self.copy is not None:
             self.send_copies(boundary)
         self.saving_ns += now_ns() - start
@@ -178,15 +187,13 @@ cdef class Committer:
         lead = PyBytes_FromStringAndSize(<char*>&point, sizeof(point))
         for i in range(fast.copies):
             writer = self.by_task[fast.backups[i].task]
-            if trace.hook is not None:
-                trace.hook("replicate.begin", None)
+            reached("replicate.begin")
             copies.setdefault(fast.backups[i].rank, []).append(writer.change(lead))
         for rank, changes in copies.items():
             for frames in bundled(changes):
                 self.admit()
                 self.transport.send_copy(rank, frames)
-                if trace.hook is not None:
-                    trace.hook("replicate.sent", None)
+                reached("replicate.sent")
         self.copied = boundary
         return 0
 
@@ -242,12 +249,10 @@ cdef class Committer:
             return None
 
         self.admit()
-        if trace.hook is not None:
-            trace.hook("replicate.arrived", None)
+        reached("replicate.arrived")
         if not writer.store(head, message, self.generation):
             return None
-        if trace.hook is not None:
-            trace.hook("replicate.stored", None)
+        reached("replicate.stored")
         copy.task, copy.boundary = head.task, head.boundary
         return PyBytes_FromStringAndSize(<char*>&copy, sizeof(copy))
 
@@ -286,23 +291,21 @@ cdef class Committer:
         else:
             for i in range(fast.count):
                 self.transport.send_control(fast.children[i].rank, COMMIT, 0, fast.message)
-        if trace.hook is not None and (step == UP or fast.count):
-            trace.hook("commit.sent", None)
+        if step == UP or fast.count:
+            reached("commit.sent")
         return 0
 
     cdef int record(self) except -1:
         """Record the commit, and free the snapshots below the safe boundary."""
         cdef FastCommit fast = self.fast
         self.admit()
-        if trace.hook is not None:
-            trace.hook("commit.received", None)
+        reached("commit.received")
         if self.table is not None:
             # The record comes first. A recovery learns from it which boundary is safe, and if this process were killed
             # between the two steps in the other order, the record would name a boundary whose snapshots are gone.
             self.commit_record.record(self.generation, fast.safe, min(fast.committed_called, fast.safe), -1, -1)
             self.table.free_below(fast.safe, self.generation)
-        if trace.hook is not None:
-            trace.hook("commit.recorded", None)
+        reached("commit.recorded")
 
         # User code runs next. If the generation ended during this commit, stop now and not after another epoch.
         return self.admit()

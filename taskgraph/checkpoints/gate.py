@@ -100,7 +100,8 @@ class Gate:
         `committed` is the boundary up to which all epochs are committed, if that may be below `epoch`. No checkpoint
         may be written of a later one.
         """
-        committed = epoch if committed is None else min(epoch, committed)
+        if committed is None or committed > epoch:  # a call of `min` would take longer than the rest of this method
+            committed = epoch
         if (self.is_paused or (self.is_shut and epoch != self._passes)) and self.plan().is_due(epoch):
             self.waiting = epoch if committed == epoch else None
             return False

@@ -165,7 +165,8 @@ class CommitCalls:
             function, arguments, keywords = self._unpickled(data)
         try:
             function(*arguments, **keywords)
-            print(end="", flush=True)  # flush, or the output is lost if this process dies after the call counts as made
+            if sys.stdout is not None:
+                sys.stdout.flush()  # or the output is lost if this process dies after the call counts as made
         except Exception as error:
             error.add_note(f"on_commit called {describe(function)} for epoch {number >> _INDEX_BITS}.")
             if "read-only" in str(error):

@@ -118,8 +118,8 @@ class Composing:
 
     Attributes
     ----------
-    routes
-        From this rank to the tasks of the generation.
+    way
+        Returns the port to a task in the layout of the generation (`Routes.to`).
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class Composing:
             self._transport.on_idle = None  # it would tell of a graph of the previous generation
             for rank in self._correspondents(decision):
                 self._transport.peer(rank)
-        self.routes = Routes(self._rank, decision.layout, self._transport)
+        self.way = Routes(self._rank, decision.layout, self._transport).to
 
     def _correspondents(self, decision: Decision) -> set[Rank]:
         """Return the ranks that send to this one outside of channels: its neighbors in the tree, and replicas."""
@@ -167,7 +167,7 @@ class Composing:
         If the rank has many tasks, some of them run already.
         """
         self._composed = -1  # a question that arrives now is answered when all tasks have composed
-        changed, idle = self._replicas.compose(epoch, self.routes.to)
+        changed, idle = self._replicas.compose(epoch, self.way)
         delays = self._delays
         if changed:  # the other end of a channel with a delay may miss this change only so much later
             self._changed = max(self._changed, epoch + (0 if delays is None else delays.longest))
@@ -177,9 +177,7 @@ class Composing:
         if self._transport is None:
             if epoch <= self._changed:
                 self._check_alone(epoch)
-        elif (
-            epoch <= self._changed or self._answers.question.epoch == epoch
-        ):  # a question may have come before its epoch
+        elif epoch <= self._changed or self._answers.question.epoch == epoch:  # a question may precede its epoch
             self._answer_graphs()
             self._transport.on_idle = self._waited
         return idle

@@ -240,7 +240,7 @@ class Worker:
         self._runner.close()
         self._replicas.rehearse(boundary, self._snapshots)
         if self._delays is not None:
-            self._delays.adopt(self._epochs.composing.routes.to)
+            self._delays.adopt(self._epochs.composing.way)
             self._delays.restored()
 
     def close(self) -> int:
@@ -312,12 +312,12 @@ class Worker:
         self._decision = decision
         self._inbox.queue.clear()
         self._epochs.adopt(decision)
-        routes = self._epochs.composing.routes
+        way = self._epochs.composing.way
         self._warnings.adopt(decision)
-        self._messenger.adopt(decision, routes.to)
+        self._messenger.adopt(decision, way)
         if self._collectives is not None and self._delays is not None:
-            self._collectives.adopt(decision, routes.to)
-            self._delays.adopt(routes.to)
+            self._collectives.adopt(decision, way)
+            self._delays.adopt(way)
         self._results.adopt(decision)
         self._copying.adopt()
         self._awaits_results = False
