@@ -39,6 +39,7 @@ cdef class Blocks:
     cdef int set_lengths(self, lengths) except -1
     cdef int set_length(self, Py_ssize_t part, uint64_t nbytes) except -1
     cdef int check_base(self, Blocks base) except -1
+    cdef void write_parts(self, Buffer* parts, Blocks base, uint64_t version) noexcept nogil
     cdef void write_part(self, Py_ssize_t part, char* source, Blocks base, uint64_t version) noexcept nogil
     cdef bint in_base(self, Blocks base, Py_ssize_t part, uint64_t i, uint64_t nbytes) noexcept nogil
     cdef void keep(self, Blocks base, Py_ssize_t part, uint64_t i, uint64_t nbytes, uint64_t version) noexcept nogil

@@ -34,6 +34,7 @@ cdef enum:
     LINE = 64
     STREAM_BYTES = 4 << 20      # copies to slots of this size or more bypass the caches
     STREAM_ALIGNED = 16
+    GIL_BYTES = 4096            # copies to slots up to this size keep the GIL: releasing it would take longer
 
 
 cdef inline uint64_t blocks_of(uint64_t nbytes, uint64_t block) noexcept nogil:
@@ -206,11 +207,18 @@ cdef class Blocks:
         for i in range(self.parts):
             self.set_length(i, pinned.buffers[i].nbytes)
         self.check_base(base)
-        with nogil:
-            for i in range(self.parts):
-                self.write_part(i, pinned.buffers[i].origin, base, version)
-            drain_stores()
+        if self.starts[self.parts] - self.starts[0] <= GIL_BYTES:
+            self.write_parts(pinned.buffers, base, version)
+        else:
+            with nogil:
+                self.write_parts(pinned.buffers, base, version)
         return 0
+
+    cdef void write_parts(self, Buffer* parts, Blocks base, uint64_t version) noexcept nogil:
+        cdef Py_ssize_t i
+        for i in range(self.parts):
+            self.write_part(i, parts[i].origin, base, version)
+        drain_stores()
 
     cdef int check_base(self, Blocks base) except -1:
         if base is not None and (base is self or base.block != self.block):
