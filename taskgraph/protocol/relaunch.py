@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
@@ -196,6 +196,21 @@ class GiveUp:
 
 
 Outcome: TypeAlias = Done | Relaunch | GiveUp
+
+
+def from_hydra(attempt: EndedAttempt, *, has_exited_early: bool) -> EndedAttempt:
+    """Return an attempt of MPICH's launcher with the status that other launchers give for a killed rank.
+
+    Hydra returns the number of the signal, where others add 128 as a shell does. So 9 may also be the status of the
+    program itself. It counts as a kill if a rank was cut off before or after the job, and none has noted its own exit.
+
+    Parameters
+    ----------
+    has_exited_early
+        Whether a rank has exited by itself before any job.
+    """
+    is_cut_off = attempt.cut_off and not attempt.program_status if attempt.reached else not has_exited_early
+    return replace(attempt, status=128 + signal.SIGKILL) if attempt.status == signal.SIGKILL and is_cut_off else attempt
 
 
 def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:

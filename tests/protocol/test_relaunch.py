@@ -14,7 +14,7 @@ from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, SnapshotId, SnapshotRange
 from taskgraph.protocol.placement import assign
-from taskgraph.protocol.relaunch import Done, EndedAttempt, GiveUp, Relaunch, Wish, after
+from taskgraph.protocol.relaunch import Done, EndedAttempt, GiveUp, Relaunch, Wish, after, from_hydra
 from taskgraph.protocol.replication import Replication
 from taskgraph.protocol.resume_after_relaunch import (
     InheritedSnapshots,
@@ -34,6 +34,23 @@ def attempt(**fields) -> EndedAttempt:
 @given(st.integers(-64, 255), st.integers(0, 255))
 def test_what_the_framework_said_counts_and_not_the_status_of_the_launcher(status, said):
     assert after([attempt(status=status, survived=True, ending=Ending(status=said))], 5) == Done(said)
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_exited_early", "outcome"),
+    [
+        ({"reached": False}, False, Relaunch),
+        ({"reached": False}, True, GiveUp),
+        ({"ending": Ending(status=0), "cut_off": True}, False, Relaunch),
+        ({"ending": Ending(status=0), "cut_off": True, "program_status": 9}, False, Done),
+        ({"ending": Ending(status=0)}, False, Done),
+    ],
+    ids=["killed before", "exits before", "killed after", "exits after", "ends on another host"],
+)
+def test_hydras_status_9_is_a_kill_unless_the_program_may_have_chosen_it(fields, has_exited_early, outcome):
+    found = after([from_hydra(attempt(status=9, **fields), has_exited_early=has_exited_early)], 5)
+    assert isinstance(found, outcome)
+    assert outcome is Relaunch or found.status == 9
 
 
 def test_a_later_boundary_at_the_same_position_of_a_loop_is_no_progress():

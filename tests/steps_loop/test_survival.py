@@ -245,6 +245,26 @@ def test_with_the_default_pacing_a_script_goes_on_at_an_earlier_boundary(tmp_pat
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize(("ending", "status"), [("die_once(rank=0)", 0), ("comm.rank or sys.exit(9)", 9)])
+@pytest.mark.parametrize("job", ["for step in tg.steps(3): pass", "graph.start()"], ids=["loop", "graph"])
+def test_a_kill_after_the_job_is_told_from_an_exit_with_the_number_of_its_signal(tmp_path, job, ending, status):
+    """The keeper reports a death after a loop. After a graph, only the status of the launcher shows it."""
+    source = f"""
+        class Idle(tg.Task):
+            def set_epoch(self, ctx, epoch):
+                ctx.compose(lambda ins, outs: None)
+        graph = tg.Job("idle", 2, epochs=3)
+        graph.set_task_builder(lambda task_id: Idle())
+        {job}
+        {ending}
+        say("the result")
+    """
+    done = run(write(tmp_path, source), ranks=2)
+    assert (done.status, "launching it again" in done.stderr) == (status, status == 0), done
+    assert status or "the result" in done.stdout, done
+
+
+@pytest.mark.soak
 def test_a_program_that_is_always_killed_after_its_loop_is_given_up(tmp_path):
     source = """
         for step in tg.steps(3):

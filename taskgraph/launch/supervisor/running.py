@@ -22,7 +22,7 @@ from taskgraph.ids import TaskId
 from taskgraph.launch.supervisor.attempt import Attempt
 from taskgraph.launch.supervisor.launch import Command
 from taskgraph.launch.supervisor.standard_input import standard_input
-from taskgraph.protocol.relaunch import EndedAttempt
+from taskgraph.protocol.relaunch import EndedAttempt, from_hydra
 from taskgraph.protocol.strength import Plan
 from taskgraph.rank.start import inheritance
 from taskgraph.system.host_directory import HostDir
@@ -101,10 +101,8 @@ class Running:
         """Return what is known of the attempt, given the status of its launcher."""
         job = self.attempt.latest_job()
         ended = replace(job.outcome(status, interrupted), is_out_of_memory=killed_for_memory() > self._memory_kills)
-        if self.command.is_hydra and status == signal.SIGKILL and not (ended.reached or job.has_exited_early):
-            # Hydra returns the number of the signal that killed a rank, where other launchers add 128 as a shell does.
-            # Before a job has started, nothing but the status shows that the program did not end by itself.
-            ended = replace(ended, status=128 + status)
+        if self.command.is_hydra:
+            ended = from_hydra(ended, has_exited_early=job.has_exited_early)
         # Directories of hosts exist only once the ranks have found each other.
         return replace(ended, met=any(_directories(job)), working=_working(job))
 
