@@ -221,7 +221,10 @@ NATIVE_THREAD = "import ctypes as c; l = c.CDLL(None); l.pthread_create(c.byref(
         ("signal.alarm(100)", "a timer was set"),
         ("import subprocess; child = subprocess.Popen(['true'])", "a process was started"),
         ("import fcntl; fcntl.lockf(file := open(np.__file__), fcntl.LOCK_SH)", "a file was locked"),
-        ("os.fork() and os._exit(os.waitstatus_to_exitcode(os.wait()[1]))", "through another program"),
+        (
+            "os.fork() and os._exit(os.waitstatus_to_exitcode(os.wait()[1]))",
+            "mpirun starts Python through another program",
+        ),
         ("from mpi4py import MPI", "MPI was started"),
     ],
     ids=["native thread", "thread", "timer", "process", "lock", "wrapper", "MPI"],
