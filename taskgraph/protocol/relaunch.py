@@ -209,8 +209,11 @@ def from_hydra(attempt: EndedAttempt, *, has_exited_early: bool) -> EndedAttempt
     has_exited_early
         Whether a rank has exited by itself before any job.
     """
-    is_cut_off = attempt.cut_off and not attempt.program_status if attempt.reached else not has_exited_early
-    return replace(attempt, status=128 + signal.SIGKILL) if attempt.status == signal.SIGKILL and is_cut_off else attempt
+    if attempt.status != signal.SIGKILL:
+        return attempt
+    killed_before_job = not attempt.reached and not has_exited_early
+    killed_after_job = attempt.reached and attempt.cut_off and not attempt.program_status
+    return replace(attempt, status=128 + signal.SIGKILL) if killed_before_job or killed_after_job else attempt
 
 
 def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
