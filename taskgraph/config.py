@@ -247,6 +247,8 @@ class Config:
     """The directory in which ``taskgraph run`` was started. It sets this; do not set it yourself."""
     waiting: Waiting = "auto"
     """How a rank waits for messages: ``"spin"``, ``"yield"``; ``"auto"``: spin if each rank has a core."""
+    threads: int | None = None
+    """Number of threads of BLAS, OpenMP and PyTorch in each process, at least 1."""
     waiter: int = 1
     """0: under plain ``mpirun`` a graph does not fork, and ends when a rank dies. This option can be set only in the
     environment."""
@@ -266,6 +268,8 @@ class Config:
         if self.protect_every not in (None, "auto"):
             self._bound("protect_every", 1, 2**31 - 1)
         self._bound("seed", 0, 2**128 - 1)
+        if self.threads is not None:
+            self._bound("threads", 1, 2**31 - 1)
         if self.ranks_per_host is not None:
             self._bound("ranks_per_host", 1, 2**31 - 1)
         if self.node is not None and not (isinstance(self.node, str) and _NODE.fullmatch(self.node)):
