@@ -20,15 +20,27 @@ class ProgramNeeds:
     calls_engine
         Whether the program calls the engine, in place of being called by it. Such a program has worked before its job
         begins and ends together with it. It records itself for a check, and notices by itself that it has finished.
+    composes_graphs
+        Whether the user composes the epochs. The engine then offers collectives and delays, checks the graph, and times
+        the tasks. Otherwise the tasks are ours, take turns within one processor, and send through a mailbox.
+    gathers_results
+        Whether the engine brings the results of all tasks to the driver. Otherwise the rank of task 0 has the only one.
+    saves_process
+        Whether a snapshot holds a running function, with its environment and a summary of its source. Such a program
+        rehearses its own restores.
     """
 
     recovers_in_place: bool = True
     has_own_messages: bool = False
     calls_engine: bool = False
+    composes_graphs: bool = False
+    gathers_results: bool = False
+    saves_process: bool = True
 
 
+OF_GRAPHS = ProgramNeeds(composes_graphs=True, gathers_results=True, saves_process=False)
 OF_TASKS = ProgramNeeds()
-"""The needs of a graph, and of `taskgraph.run`."""
+"""The needs of `taskgraph.run`."""
 OF_STEPS = ProgramNeeds(recovers_in_place=False, has_own_messages=True, calls_engine=True)
 """The needs of `taskgraph.steps` and `taskgraph.protect`."""
 

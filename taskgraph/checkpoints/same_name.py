@@ -22,7 +22,7 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, Survey, in_order
 from taskgraph.protocol.job_numbers import choose_number, needs_comparison
-from taskgraph.snapshots.hooks import Conclude
+from taskgraph.snapshots.definition import Conclude
 from taskgraph.system.invocation import command_directory
 
 log = logging.getLogger(__name__)

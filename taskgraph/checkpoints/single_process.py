@@ -44,7 +44,8 @@ from taskgraph.protocol.stopping import (
     saved_before_error,
     wait_after,
 )
-from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.device_memory import DeviceMemory

@@ -13,7 +13,7 @@ from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, few, template_of
 from taskgraph.snapshots.notes import committed_called_of
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.shared_parts import contents_of
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.system.once import is_first_on_host

@@ -26,7 +26,8 @@ from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import END_BITS, REFERENCES, committed_called_of, exit_status_of, has_references, note
 from taskgraph.snapshots.packs import Packs, as_piece
 from taskgraph.snapshots.pieces import StoredPiece, references_of
-from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.shared_memory import PackMemory
 from taskgraph.snapshots.shared_parts import contents_of, without_pieces
 from taskgraph.snapshots.slot_delta import Delta, WrittenSnapshot, send_held

@@ -173,8 +173,10 @@ def from_all(communicator: Intracomm, value: T) -> list[T]:
     return list(spread(communicator.bcast(counted, root=ROOT)))
 
 
-def conclude(communicator: Intracomm, value: Any, function: Callable[[list[Any]], T]) -> T:
+def conclude(communicator: Intracomm | None, value: Any, function: Callable[[list[Any]], T]) -> T:
     """Return what a function makes of the values of all ranks. Only the root gets these; its error is raised on all."""
+    if communicator is None:  # a job in one process
+        return function([value])
     values = communicator.gather(value, root=ROOT)
     answer: T | Exception | None = None
     try:

@@ -27,7 +27,8 @@ from taskgraph.graph.task_digests import TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.replicas import JobDefinition, Replica
+from taskgraph.snapshots.definition import Board, JobDefinition
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.gaps import Gap
@@ -65,12 +66,12 @@ class GraphAudit:
         The global variables of the program.
     """
 
-    def __init__(self, variables: Mapping[str, object], definition: JobDefinition) -> None:
+    def __init__(self, variables: Mapping[str, object], definition: JobDefinition, board: Board | None) -> None:
         self._definition = definition
         self._variables = variables
         self._generators: SharedGenerators | None = None
         self._shared = SharedValues(())
-        board, has_backups = definition.board, definition.config.backups > 0
+        has_backups = definition.config.backups > 0
         self._inits = None if board is None else InitComparison(board, has_backups=has_backups)
         self._builds = 0
         self._unrepeatable: dict[type, tuple[dict[str, set[str]], str]] = {}

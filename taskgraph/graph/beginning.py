@@ -10,7 +10,7 @@ from taskgraph.graph.audit import FIRST_TASKS
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.task_digests import TaskDigests
 from taskgraph.ids import TaskId
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import checksum
 from taskgraph.tasks.framework import Framework

@@ -22,7 +22,7 @@ from taskgraph.graph.first_epoch import read_after_epochs
 from taskgraph.graph.task_digests import Digests, TaskDigests
 from taskgraph.ids import TaskId
 from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.gaps import Gap

@@ -14,7 +14,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.graph.shared_generators import GENERATORS
 from taskgraph.graph.task_digests import MAX_BYTES, Digests, TaskDigests
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.cpython.names import attributes_needed
 from taskgraph.tasks.context import Context
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 
 from taskgraph.graph.task_digests import Digests, digests_of
 from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.replicas import Board, Replica
+from taskgraph.snapshots.definition import Board
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.digest import checksum
 
 TASKS = 2

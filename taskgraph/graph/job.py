@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Placement, Resuming
+from taskgraph.engine.site import conclude
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.beginning import beginning_of, beginning_of_copy, of_first_tasks
@@ -22,9 +21,17 @@ from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import TaskId
+from taskgraph.program_needs import OF_GRAPHS
+from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.snapshots.replicas import Encoded, JobDefinition
+from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
+from taskgraph.snapshots.replica import Replica
+from taskgraph.tasks.framework import Framework, Saved
 from taskgraph.tasks.linkage import Linkage
+from taskgraph.tasks.task import Task
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 _NOT_STARTED = (
     "job.is_main is False in every process until start() has returned. To do something once at the start, call "
@@ -123,6 +130,7 @@ class Job(BaseJob):
             etcd=etcd,
             **options,
         )
+        self._linkages: dict[str, Linkage] = {}
         self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 
     @property
@@ -160,11 +168,6 @@ class Job(BaseJob):
             log.warning(_NOT_STARTED)
         return self._is_main
 
-    def _take_results(self, results: Mapping[TaskId, Encoded], is_main: bool) -> None:
-        self._encoded = results
-        if is_main:  # `taskgraph.testing.run` has all ranks in one process
-            self._is_main = True
-
     def add_linkage(self, name: str, neighbors: Linkage) -> None:
         """Add a named relation between tasks.
 
@@ -196,25 +199,55 @@ class Job(BaseJob):
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
 
-    def program(self) -> JobDefinition:
-        """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
-        program = super().program()
-        audit = partial(GraphAudit, self._variables())
-        program = replace(program, protect_objects=ProtectedObjects, audit=audit, codec=GraphCodec)
-        program = replace(program, take_results=self._take_results, place=self._placing)
-        self._encoded, self._results, self._is_main = None, None, False
-        if self.config.supervised is not None:  # to tell it from the other jobs of its program after a relaunch
-            program = replace(program, beginning_of=of_first_tasks())
-        if self.config.random_streams:
-            seed = self.config.seed
-            program = replace(program, build=partial(build_seeded, seed, program.build), wrap=partial(SeededTask, seed))
-        return program
+    def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
+        self._encoded, self._results, self._is_main, self._number = None, None, False, None
+        return _GraphDefinition(self, build)
 
-    def _with_number(self, program: JobDefinition, number: JobNumber) -> JobDefinition:
-        choose = partial(number.choose, partial(beginning_of_copy, program, self._variables()))
-        return replace(program, beginning_of=beginning_of, choose_checkpoints=choose)
 
-    def _variables(self) -> Mapping[str, object]:
-        """Return the global variables of the module of the task builder."""
-        module = sys.modules.get(getattr(self._build, "__module__", None) or "__main__")
-        return {} if module is None else vars(module)
+class _GraphDefinition(JobDefinition):
+    """One run of a `Job`, as the engine sees it."""
+
+    needs, codec = OF_GRAPHS, GraphCodec
+
+    def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
+        config = job.config
+        super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
+        self._job, self.linkages = job, dict(job._linkages)
+        module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
+        self._variables = {} if module is None else vars(module)
+        self._board: Board | None = None
+        # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
+        self._beginning_of = None if config.supervised is None else of_first_tasks()
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""
+        if (number := self._job._number) is not None:
+            share = slice(None) if communicator is None else slice(communicator.rank, None, communicator.size)
+            of_copy = partial(beginning_of_copy, self, self._variables)
+            self.config = number.choose(of_copy, share, partial(conclude, communicator))
+            self._beginning_of = beginning_of
+
+    def place(self, workers: int) -> Placed:
+        return Placed() if self._job._placing is None else self._job._placing(workers)
+
+    def joined(self, ranks: JoinedRanks) -> None:
+        self._board = ranks.board
+
+    def audit(self) -> Audit:
+        return GraphAudit(self._variables, self, self._board)
+
+    def wrap(self, task_id: TaskId, task: Task) -> Task:
+        return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task
+
+    def replica_of(self, task: Task, framework: Framework) -> Replica:
+        state = framework.close_init()
+        if objects := framework.take_objects():
+            saved = ProtectedObjects(task, framework, objects)
+            state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
+        began = {} if self._beginning_of is None else self._beginning_of(task)
+        return Replica(framework.task_id, task, framework, state, began=began)
+
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
+        self._job._encoded = results
+        if is_main:  # `taskgraph.testing.run` has all ranks in one process
+            self._job._is_main = True

@@ -12,7 +12,7 @@ from typing import Any
 from taskgraph.graph.shared_generators import GENERATORS
 from taskgraph.graph.task_digests import Digests, TaskDigests, protected_objects
 from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.gaps import Gap
 from taskgraph.state.origin import is_of_program
 

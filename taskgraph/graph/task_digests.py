@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from taskgraph.graph.attribute_watch import attributes_of_task
 from taskgraph.graph.objects import ProtectedObjects
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.digest import checksum

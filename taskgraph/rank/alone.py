@@ -7,13 +7,13 @@ import secrets
 from collections.abc import Callable
 from contextlib import closing, nullcontext
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
 from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.checkpoints.check import CheckRecorder
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
 from taskgraph.checkpoints.single_process import SingleProcessCheckpoints
-from taskgraph.engine.site import HERE
+from taskgraph.engine.site import HERE, conclude
 from taskgraph.engine.worker.control import NoControl
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import TaskgraphError
@@ -25,7 +25,7 @@ from taskgraph.rank.observer import Observer
 from taskgraph.rank.probes.checked import CheckedCheckpoints
 from taskgraph.rank.probes.injection import refuse_in_one_process
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point_alone
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 
 log = logging.getLogger(__name__)
@@ -72,11 +72,9 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
     TaskgraphError
         User code called ``sys.exit()`` or ``sys.exit(0)`` in the middle of the job, which would look like success.
     """
-    if definition.choose_checkpoints is not None:
-        definition = replace(definition, config=definition.choose_checkpoints(slice(None), _conclude_alone))
+    definition.agree(None)
     # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
-    definition = replace(definition, config=replace(definition.config, protect_every=1))
-    config = definition.config
+    config = definition.config = replace(definition.config, protect_every=1)
     refuse_in_one_process(config.faults)
     if config.record is not None:
         log.warning("record=%r has no effect without a launcher: start the program by 'taskgraph run'", config.record)
@@ -86,22 +84,18 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
         return _run(definition, observer, layout, heartbeat)
 
 
-def _conclude_alone(own: Any, function: Callable[[list[Any]], Any]) -> Any:
-    return function([own])
-
-
 def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbeat: HeartbeatWriter | None) -> int:
     config = definition.config
     resume_point = find_resume_point_alone(config, layout, heartbeat)
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
-        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(_conclude_alone)
+        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
         observer.resumes(name, resume_point.where(config.checkpoint))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
-    if checkpoints is not None and definition.hooks.with_checkpoints is not None:
-        definition.hooks.with_checkpoints(checkpoints)
+    if checkpoints is not None:
+        definition.use_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
-    if config.rehearse and not definition.returns_result:  # the tasks of loop programs do this themselves
+    if config.rehearse and not definition.needs.saves_process:
         control.rehearse = worker.rehearse
     finished = False
     try:
@@ -136,6 +130,4 @@ def _checkpoints(
     plan = None if config.needs.calls_engine else config.check_plan
     if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
         return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
-    return SingleProcessCheckpoints(
-        config, run, catalog, resume_point.decision.boundary, locate=definition.hooks.locate
-    )
+    return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

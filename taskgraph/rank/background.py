@@ -43,7 +43,7 @@ from taskgraph.rank.peer_watch import PeerProcessWatch
 from taskgraph.rank.rank_listener import RankListener
 from taskgraph.rank.watching import Watching
 from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
@@ -149,7 +149,7 @@ class BackgroundThreads:
                 KeeperGuard(directory),
                 self.directory_watch,
                 self.stall,
-                StacksOnRequest(directory, site.index, getattr(definition.hooks.watched, "suspended", lambda: None)),
+                StacksOnRequest(directory, site.index, getattr(definition.watched, "suspended", lambda: None)),
                 Show(self._progress, observer.progress),
                 self.account,
             ],
@@ -160,7 +160,7 @@ class BackgroundThreads:
         )
         sources = Sources(
             config=config,
-            kind="graph" if definition.hooks.watched is None else definition.hooks.watched.kind,
+            kind="graph" if definition.watched is None else definition.watched.kind,
             site=site,
             directory=directory,
             coordinator=coordinator,

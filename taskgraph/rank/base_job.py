@@ -21,12 +21,11 @@ from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.system.launcher import Launched, detect, launchers, warn_of_lone_tasks
 from taskgraph.system.memory import available_memory
 from taskgraph.system.mpi_finalize import finalize_postponed
 from taskgraph.system.processes import Process
-from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 from taskgraph.watch.console.log import name_warnings
 from taskgraph.watch.console.reporter import Reporter
@@ -144,7 +143,7 @@ class BaseJob:
             raise UsageError("placement='steps' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
-        self._linkages: dict[str, Linkage] = {}
+        self._number: JobNumber | None = None
 
     def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
         """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
@@ -183,17 +182,17 @@ class BaseJob:
         """
         program = self.program()
         limit_s, grid = program.config.max_lost_s, program.config.snapshot_grid
-        if limit_s is not None and grid is not None and not program.returns_result:
+        if limit_s is not None and grid is not None and program.needs.composes_graphs:
             raise UsageError(
                 f"max_lost_s={limit_s} and protect_every={grid} both say when to take snapshots: give one of them"
             )
-        if program.config.random_streams and program.returns_result:
+        if program.config.random_streams and not program.needs.composes_graphs:
             raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")
-        if program.config.balance and program.returns_result:
+        if program.config.balance and not program.needs.composes_graphs:
             raise UsageError("balance=1 is for graphs: the tasks of a loop move only after a failure, so leave it out")
-        number = None if program.config.checkpoint is None else JobNumber(program.config)
+        number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
         if number is not None:
-            program = self._with_number(replace(program, config=number.config), number)
+            program.config = number.config
         launched = detect(os.environ)
         _refuse_too_many(self.config.num_tasks, launched)
         reporter = self._reporter(launched)
@@ -212,15 +211,14 @@ class BaseJob:
             number.finish()
         return status
 
-    def _with_number(self, program: JobDefinition, number: JobNumber) -> JobDefinition:
-        """Return the job that is about to start, given the number of its checkpoints by its position."""
-        return program
-
     def _reporter(self, launched: Launched | None) -> Reporter:
         return Reporter(self.config, launched)
 
     def program(self) -> JobDefinition:
-        """Return the configured job as a plain value. Raise UsageError if there is no task builder."""
+        """Return the configured job for the engine. Raise UsageError if there is no task builder."""
         if self._build is None:
             raise UsageError(f"job {self.config.name!r} has no task builder: call set_task_builder before start")
-        return JobDefinition(self.config, self._build, dict(self._linkages))
+        return self._define(self._build)
+
+    def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
+        raise NotImplementedError

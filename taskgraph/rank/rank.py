@@ -36,7 +36,7 @@ from taskgraph.engine.worker.worker import Worker
 from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.board import EtcdBoard
 from taskgraph.etcd.client import EtcdCoordinator
-from taskgraph.ids import Host
+from taskgraph.ids import Host, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
@@ -64,8 +64,8 @@ from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.rank.start.skipped_jobs import note_beginning
-from taskgraph.snapshots.hooks import JoinedRanks
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
+from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import hidden_from_children, launchers, survives, warn_of_lost_daemons, warn_of_mortality
 from taskgraph.system.mpi import open_communicator, open_transport
@@ -135,12 +135,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                     warn_of_lost_daemons(communicator.size, site.machine_count, os.environ, sys.orig_argv)
                 _warn_of_slow_network(site)
 
-            if (compare := definition.hooks.compare) is not None:
-                together(communicator, partial(compare, communicator))
-            if (choose := definition.choose_checkpoints) is not None:
-                share = slice(site.rank, None, communicator.size)
-                definition = replace(definition, config=choose(share, partial(conclude, communicator)))
-
+            definition.agree(communicator)
             directory, inherited = prepare_host(communicator, definition.config, site)
             until_keeper.close()  # from now on the keeper cleans up
             try:
@@ -272,10 +267,8 @@ def _run(
         decision = replace(decision, weights=placed.weights) if placed.weights else decision
 
         board = EtcdBoard(coordinator, site.rank)
-        definition = replace(definition, handed_over=handed_over, board=board)
         ledger, crowding = open_ledger(communicator, config, site, decision)
-        if definition.hooks.joined is not None:
-            definition.hooks.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status))
+        definition.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status, board))
 
         # Write the first decision to etcd. Every failover starts from a decision, so until this one exists no sidecar
         # can act on a death.
@@ -288,8 +281,8 @@ def _run(
         checkpoint_grid = int(config.checkpoint_every) if has_grid else None
         gate = Gate(config.snapshot_grid, checkpoint_grid, stride_length(decision.lookahead))
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
-        if checkpointing is not None and definition.hooks.with_checkpoints is not None:
-            definition.hooks.with_checkpoints(checkpointing)
+        if checkpointing is not None:
+            definition.use_checkpoints(checkpointing)
 
         # The background threads stay up until `_leave` has returned, because choosing the main rank relies on what the
         # sidecar knows of deaths and leases.
@@ -298,7 +291,7 @@ def _run(
         )
         with background, closing(board):
             worker, control = _worker(
-                definition, observer, communicator, site, decision, background, shared, files, gate
+                definition, observer, communicator, site, decision, background, shared, files, gate, handed_over
             )
             gate.plan = worker.plan
             background.watching.start(worker)
@@ -332,7 +325,7 @@ def _checkpointing(
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, resume_point)
     checkpoints = CheckpointRounds(
-        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.hooks.locate
+        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.locate
     )
     slots, commits = shared.slots, shared.commits
     return files, CheckpointThread(
@@ -350,6 +343,7 @@ def _worker(
     shared: Shared,
     files: TaskFiles | None,
     gate: Gate,
+    handed_over: dict[TaskId, HandedOver],
 ) -> tuple[Worker, RankControl]:
     status_line = shared.rank_status.buffer(site.index).cast("q")
 
@@ -385,24 +379,24 @@ def _worker(
         on_finishing=background.finishing,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
-    worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control)
+    worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control, handed_over)
     return worker, control
 
 
 def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:
     """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
-    needs = definition.config.needs
+    needs = definition.needs
 
     # Not earlier: nothing recovers from a death during the start, so the launcher has to see it and end the job.
     if needs.recovers_in_place:
         waiter.enter_job()
     try:
-        with nullcontext() if needs.calls_engine else hidden_from_children(keeps_environ=not definition.is_graph):
+        with nullcontext() if needs.calls_engine else hidden_from_children(keeps_environ=needs.saves_process):
             ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
 
-    has_one_result = definition.returns_result and not needs.calls_engine and not ending.status
+    has_one_result = not needs.gathers_results and not needs.calls_engine and not ending.status
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
         ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
 

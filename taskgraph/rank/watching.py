@@ -21,7 +21,7 @@ from taskgraph.protocol.etcd_keys import CLOSED
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.rank.observer import Observer
 from taskgraph.record.model import Event
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.watch.recorder import Recorder, Sources
 from taskgraph.watch.sampler import TELL_S, Sampler
 from taskgraph.watch.timeline import Recovered
@@ -61,7 +61,7 @@ class Watching:
         """Begin to watch."""
         if self._sources.config.watch:
             self._sampler.generation = self._decision.generation
-            self._sampler.start(worker, self._definition.hooks.watched)
+            self._sampler.start(worker, self._definition.watched)
             self._record_if_chosen(self._decision, self._begun)
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
@@ -80,14 +80,14 @@ class Watching:
 
     def checkpoint_written(self, name: Name, cost_s: float, nbytes: int) -> None:
         """Note that this rank has completed a checkpoint."""
-        hooks, position = self._definition.hooks, self._sources.position()
-        where = hooks.locate(name.boundary) or ""
+        definition, position = self._definition, self._sources.position()
+        where = definition.locate(name.boundary) or ""
         number = re.match(r"\w+ (\d+)", where)
         done = int(number[1]) if number else position.done
-        if hooks.steps_at is not None and (steps := hooks.steps_at(name.boundary)) is not None:
+        if (steps := definition.steps_at(name.boundary)) is not None:
             done = steps
         event = Event(kind="checkpoint", at=time.time(), step=done, cost_s=cost_s, nbytes=nbytes, text=str(name))
-        if number and where != f"{position.unit} {done}" and hooks.steps_at is not None:
+        if number and where != f"{position.unit} {done}" and steps is not None:
             event = replace(event, where=where)
         self._sampler.note_checkpoint(event)
         if (recorder := self._recorder) is not None:

@@ -24,7 +24,7 @@ from taskgraph.ids import TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.summary import Summary
 from taskgraph.resume.surroundings import environment_of, upgrades, versions
-from taskgraph.snapshots.hooks import Conclude
+from taskgraph.snapshots.definition import Conclude
 from taskgraph.state.audit import files_overwritten, files_read
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.origin import is_of_program, own_work

@@ -5,19 +5,22 @@ from __future__ import annotations
 import logging
 import os
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.config import Config, from_environment
+from taskgraph.engine.site import together
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.summary import Summary
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.resume.provenance import Provenance
 from taskgraph.run_loop import adapters  # noqa: F401  # it offers them
@@ -33,8 +36,7 @@ from taskgraph.run_loop.sandbox.undone_files import allow_files
 from taskgraph.run_loop.sandbox.world import allow_world
 from taskgraph.run_loop.task import LoopTask
 from taskgraph.run_loop.watched import WatchedTasks
-from taskgraph.snapshots.hooks import ProgramHooks
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import Conclude, JobDefinition
 from taskgraph.state import holdings, patches, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.trials import require_loops
@@ -44,6 +46,9 @@ from taskgraph.system.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.tasks.task_messenger import MOST_TASKS
 from taskgraph.watch.console.reporter import Reporter
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 log = logging.getLogger(__name__)
 
@@ -57,18 +62,8 @@ class _LoopJob(BaseJob):
         self.private: PrivateValues | None = None
         self.provenance: Provenance | None = None
 
-    def program(self) -> JobDefinition:
-        """Return the configured job."""
-        assert self.private is not None
-        compare = partial(keep_differing, self.private)
-        resumes = None if self.provenance is None else self.provenance.compare
-        hooks = ProgramHooks(compare=compare, resumes=resumes, locate=self._locate, watched=WatchedTasks(self.made))
-        return replace(super().program(), returns_result=True, hooks=hooks)
-
-    def _locate(self, boundary: Epoch) -> str | None:
-        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
-        known = (task.positions.get(boundary) for _, task in sorted(self.made.items()))
-        return next(filter(None, known), "the last saved step") if boundary else None
+    def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
+        return _RunDefinition(self, build)
 
     def step_of(self, task_id: TaskId) -> int | None:
         """Return how many steps a task has done before its current one, or None outside of its loops."""
@@ -88,6 +83,28 @@ class _LoopJob(BaseJob):
         earlier = 0 if task.thread.is_done else task.steps_before - at.step  # at its end it counts all its steps
         is_in_loop = task.is_in_loop and not task.is_on_its_way_back
         return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
+
+
+class _RunDefinition(JobDefinition):
+    """A `_LoopJob`, as the engine sees it."""
+
+    def __init__(self, job: _LoopJob, build: Callable[[TaskId], object]) -> None:
+        super().__init__(job.config, build)
+        self._job, self.watched = job, WatchedTasks(job.made)
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        assert self._job.private is not None
+        if communicator is not None:
+            together(communicator, partial(keep_differing, self._job.private, communicator))
+
+    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+        if self._job.provenance is not None:
+            self._job.provenance.compare(summaries, conclude)
+
+    def locate(self, boundary: Epoch) -> str | None:
+        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
+        known = (task.positions.get(boundary) for _, task in sorted(self._job.made.items()))
+        return next(filter(None, known), "the last saved step") if boundary else None
 
 
 def _number_of_tasks(config: Config) -> int:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -16,33 +15,22 @@ from numpy.typing import NDArray
 from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
-from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Restore
-from taskgraph.protocol.placement import Placed
-from taskgraph.snapshots.hooks import Conclude, ProgramHooks
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.protected_names import ProtectedNames
-from taskgraph.tasks.codec import Codec
+from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.context import Context, EndMaker
-from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored
-from taskgraph.tasks.in_flight import InFlight
-from taskgraph.tasks.linkage import Linkage
+from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.own_context import AMBIGUOUS, set_context
 from taskgraph.tasks.task import Task
 
 _Answer = TypeVar("_Answer")
-
-Build = Callable[[TaskId], object]
-"""Builds the task with an id. The caller checks that it returns a `Task`."""
-
-
-Encoded = list[Any]
-"""The result of a task, as the frames of a `Codec`. None has no frame."""
 
 
 class HandedOver(NamedTuple):
@@ -50,193 +38,6 @@ class HandedOver(NamedTuple):
 
     parts: Sequence[bytearray]
     committed_called: Epoch
-
-
-class Board(Protocol):
-    """Where ranks leave notes for each other. No method waits."""
-
-    def post(self, notes: Mapping[str, bytes], awaited: Collection[str]) -> None:
-        """Write notes by subject, and begin to look for those of other ranks on the subjects in `awaited`."""
-
-    def answer(self, subject: str) -> bytes | None:
-        """Return the note of another rank on a subject, or None if none has been seen."""
-
-
-@dataclass(frozen=True, slots=True)
-class JobDefinition:
-    """The configuration made by the driver. It is the same on every rank.
-
-    Attributes
-    ----------
-    returns_result
-        Whether the driver gets a result on the rank of task 0 when the job has ended.
-    hooks
-        Where the engine calls a loop program.
-    handed_over
-        The snapshots that other hosts have sent for the tasks of this rank.
-    protect_objects
-        Returns what saves the objects that a task has protected, given these by name. Only a graph has it.
-    wrap
-        Returns the object whose `init`, `set_epoch` and `exit` are called in place of those of a task.
-    audit
-        Makes the `Audit` of a rank. Only a graph has it.
-    board
-        For the audit; None in a job of one process.
-    place
-        Returns where the user wants the tasks, given the number of ranks that run tasks. None: in equal blocks.
-    codec
-        Makes the codec of a rank.
-    take_results
-        Gets the results of all tasks when the job has finished, and whether this is the main rank. Only a graph has it.
-    beginning_of
-        Returns `Replica.began`. Only a graph with checkpoints or a supervisor has it.
-    choose_checkpoints
-        Gets the tasks that this rank shall compare with the checkpoints of the job's name, and returns the options with
-        the name of the right ones. Only a graph with checkpoints has it.
-    """
-
-    config: Config
-    build: Build
-    linkages: Mapping[str, Linkage]
-    returns_result: bool = False
-    hooks: ProgramHooks = field(default_factory=ProgramHooks)
-    handed_over: dict[TaskId, HandedOver] = field(default_factory=dict)
-    protect_objects: Callable[[Task, Framework, Mapping[str, object]], SavedObjects] | None = None
-    wrap: Callable[[TaskId, Task], Task] = lambda task_id, task: task
-    audit: Callable[[JobDefinition], Audit] | None = None
-    board: Board | None = None
-    place: Callable[[int], Placed] | None = None
-    codec: Callable[[], Codec] = Codec
-    take_results: Callable[[Mapping[TaskId, Encoded], bool], None] | None = None
-    beginning_of: Callable[[Task], Mapping[str, int]] | None = None
-    choose_checkpoints: Callable[[slice, Conclude], Config] | None = None
-
-    @property
-    def is_graph(self) -> bool:
-        """Whether the tasks are the user's. Those of a loop program are ours, and use the transport themselves."""
-        return self.take_results is not None
-
-
-@dataclass(slots=True)
-class Replica:
-    """One task on this rank.
-
-    Attributes
-    ----------
-    state
-        The protected state, by name, in the order declared.
-    arrays, saved
-        The arrays of the protected state, and the rest of it.
-    saved_bytes
-        The size of each of the rest when it was last saved, by name.
-    names
-        The names by which the task refers to the arrays.
-    check_first_epoch
-        Set by the `Audit`, and called after the first epoch that this rank has run of the task. None from then on.
-    overrides_committed
-        True if the task overrides `committed`.
-    context
-        The context for composing epochs; None if this rank does not run the task.
-    calls
-        The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
-    in_flight
-        The values that it has put into channels with a delay, and that are not due yet. They share that part.
-    since
-        The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
-    began
-        A checksum of each attribute after `init`, for checkpoints.
-    """
-
-    id: TaskId
-    task: Task
-    framework: Framework
-    state: Mapping[str, NDArray[Any] | Saved]
-    arrays: list[NDArray[Any]] = field(init=False)
-    saved: list[Saved] = field(init=False)
-    saved_bytes: dict[str, int] = field(init=False, default_factory=dict)
-    names: ProtectedNames = field(init=False)
-    check_first_epoch: Callable[[], None] | None = field(init=False, default=None)
-    overrides_committed: bool = field(init=False)
-    context: Context | None = field(default=None)
-    calls: CommitCalls = field(init=False)
-    in_flight: InFlight = field(init=False)
-    since: Epoch = field(default=0)
-    began: Mapping[str, int] = field(default_factory=dict)
-
-    @property
-    def has_only_arrays(self) -> bool:
-        """Whether the state consists of the same arrays at every boundary."""
-        return not self.saved and self.framework.parts is None
-
-    @property
-    def nbytes(self) -> int:
-        """The size of the state, as it was last saved."""
-        return sum(array.nbytes for array in self.arrays) + sum(self.saved_bytes.values())
-
-    @property
-    def objects(self) -> SavedObjects | None:
-        """The protected objects that are no arrays, if there are any. They come last."""
-        return self.saved[-1].objects if self.saved else None
-
-    def __post_init__(self) -> None:
-        self.calls, self.in_flight = CommitCalls(self.task), InFlight(self.task)
-        self.arrays = [value for value in self.state.values() if isinstance(value, np.ndarray)]
-        self.saved = [value for value in self.state.values() if isinstance(value, Saved)]
-        self.overrides_committed = getattr(self.task.committed, "__func__", None) is not Task.committed
-
-    def parts(self) -> list[Any]:
-        """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then `SavedParts`.
-
-        Calls user code.
-
-        Raises
-        ------
-        UsageError
-            A ``save`` function did not return bytes.
-        """
-        parts: list[Any] = [*self.arrays]
-        for name, value in self.state.items():
-            if isinstance(value, Saved):
-                data = value.save()
-                if not isinstance(data, bytes | bytearray | memoryview):
-                    raise UsageError(f"save of {name!r} in task {self.id} returned {type(data).__name__}, not bytes")
-                parts.append(data)
-                self.saved_bytes[name] = len(data)
-        more = self.framework.parts
-        return [*parts, self.in_flight.save(self.calls.save()), *([] if more is None else more.save())]
-
-    @property
-    def shared_arrays(self) -> dict[int, int]:
-        """The size of each array that is a piece of shared state, by its position in `arrays`."""
-        names = [name for name, value in self.state.items() if isinstance(value, np.ndarray)]
-        sizes = {at: self.arrays[at].nbytes for at, name in enumerate(names) if name in self.framework.shared}
-        return {at: size for at, size in sizes.items() if size >= SHORTEST_PIECE}
-
-    def shared_among(self, parts: Sequence[Any]) -> dict[int, Sequence[range]]:
-        """Return the ranges of bytes that are pieces of shared state, by position in what `parts` has just returned."""
-        whole: list[int] = []
-        shared: dict[int, Sequence[range]] = {}
-        if self.framework.shared:
-            whole += self.shared_arrays
-            named = [(name, value) for name, value in self.state.items() if isinstance(value, Saved)]
-            for at, (name, saved) in enumerate(named, len(self.arrays)):
-                if saved.objects is not None and saved.objects.shared:
-                    shared[at] = saved.objects.shared
-                elif saved.objects is None and name in self.framework.shared:
-                    whole.append(at)
-        if self.framework.parts is not None:
-            whole += [len(self.state) + 1 + at for at in self.framework.parts.shared()]
-        sizes = {at: len(parts[at]) if isinstance(parts[at], bytes | bytearray) else parts[at].nbytes for at in whole}
-        return shared | {at: [range(size)] for at, size in sizes.items() if size >= SHORTEST_PIECE}
-
-    def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
-        """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""
-        for saved, data in zip(self.saved, strings, strict=False):
-            saved.load(bytes(data))
-        calls, *more = strings[len(self.saved) :]
-        self.calls.load(self.in_flight.load(bytes(calls)), calls_done)
-        if self.framework.parts is not None:
-            self.framework.parts.load(more, from_file)
 
 
 @contextmanager
@@ -251,36 +52,6 @@ def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
     finally:
         for array in writeable:
             array.flags.writeable = True
-
-
-class Audit(Protocol):
-    """Looks for state that the tasks of a rank need, and do not protect.
-
-    Attributes
-    ----------
-    reasons
-        Why the job is not protected. Other threads read it, so it is replaced and never changed.
-    """
-
-    reasons: tuple[str, ...]
-
-    def build(self, make: Callable[[], Replica]) -> Replica:
-        """Call the function that builds a task and runs its `init`."""
-
-    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
-        """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
-
-    def before_look(self) -> None:
-        """Prepare `look`, before its epoch."""
-
-    def look(self, epoch: Epoch) -> Epoch:
-        """Look at the tasks after an epoch. Return the epoch of the next look."""
-
-    def add_finding(self, subject: str, why: str, remedy: str) -> None:
-        """Report state that the engine has found not to be protected."""
-
-    def close(self) -> None:
-        """Stop watching the tasks, until the next `begin`."""
 
 
 class RestoreSource(Protocol):
@@ -317,6 +88,8 @@ class Replicas:
         Its `caller` is set to the task whose user code runs outside of compute.
     maker
         Makes channel ends and processors.
+    handed_over
+        The snapshots that other hosts have sent for the tasks of this rank. Each is removed when it has been used.
 
     Attributes
     ----------
@@ -338,8 +111,10 @@ class Replicas:
         The epoch after which `audit` is due.
     """
 
-    def __init__(self, definition: JobDefinition, runner: EpochRunner, maker: EndMaker) -> None:
-        self._definition = definition
+    def __init__(
+        self, definition: JobDefinition, runner: EpochRunner, maker: EndMaker, handed_over: dict[TaskId, HandedOver]
+    ) -> None:
+        self._definition, self._handed_over = definition, handed_over
         self._runner = runner
         self._maker = maker
         self._all: dict[TaskId, Replica] = {}
@@ -353,7 +128,7 @@ class Replicas:
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
         self._with_calls: set[CommitCalls] = set()
-        self._audit = None if definition.audit is None else definition.audit(definition)
+        self._audit = definition.audit()
         self.next_audit: Epoch = sys.maxsize
 
     def __iter__(self) -> Iterator[Replica]:
@@ -392,7 +167,7 @@ class Replicas:
                 self._runner.caller = task
                 committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
                 self._runner.caller = None
-            elif (handed := self._definition.handed_over.pop(task, None)) is not None:
+            elif (handed := self._handed_over.pop(task, None)) is not None:
                 self._runner.caller = task
                 for array, part in zip(replica.arrays, handed.parts, strict=False):
                     array.ravel("K").view(np.uint8)[:] = np.frombuffer(part, np.uint8)
@@ -502,14 +277,7 @@ class Replicas:
         framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
-        state = framework.close_init()
-        if objects := framework.take_objects():
-            assert self._definition.protect_objects is not None  # the tasks of loops are ours, and protect none
-            saved = self._definition.protect_objects(task, framework, objects)
-            state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
-        replica = Replica(task_id, task, framework, state)
-        if self._definition.beginning_of is not None:
-            replica.began = self._definition.beginning_of(task)
+        replica = self._definition.replica_of(task, framework)
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
         return replica
 

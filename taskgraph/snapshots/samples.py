@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.canonical import Leaf, digest_of, leaves
 from taskgraph.tasks.objects import Incomparable, leaves_of
 

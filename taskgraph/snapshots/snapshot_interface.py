@@ -16,7 +16,8 @@ from taskgraph.protocol.shared_pieces import Digest
 from taskgraph.snapshots.copies import ArrivedCopy
 from taskgraph.snapshots.notes import END_BITS
 from taskgraph.snapshots.pieces import StoredPiece
-from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import Replicas
 from taskgraph.system.transport import Transport
 
 

@@ -23,8 +23,7 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.snapshots.hooks import ProgramHooks
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state.layouts import Rule, checked_rules
 from taskgraph.system.driver_source import default_name
 from taskgraph.system.launcher import Launched, detect
@@ -46,8 +45,8 @@ class StepsJob(BaseJob):
 
     Attributes
     ----------
-    hooks
-        Where the engine calls the program.
+    definition
+        What the engine runs. The session sets it.
     position
         Returns how far the program is.
     checkpoint_steps
@@ -57,6 +56,8 @@ class StepsJob(BaseJob):
     has_kept_steps
         Whether this launch has resumed from a state that has the work of any step.
     """
+
+    definition: JobDefinition
 
     def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
         options = dict(options)
@@ -78,13 +79,12 @@ class StepsJob(BaseJob):
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
-        self.hooks = ProgramHooks()
         self.has_kept_steps = False
         self.position: Callable[[], JobPosition] | None = None
 
     def program(self) -> JobDefinition:
         """Return the configured job."""
-        return replace(super().program(), returns_result=True, hooks=self.hooks)
+        return self.definition
 
     def _reporter(self, launched: Launched | None) -> Reporter:
         reporter = _Reporter(self.config, launched, self.position)

@@ -25,20 +25,23 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.outputs.relocation import with_moved_files
+from taskgraph.program_needs import OF_STEPS
 from taskgraph.protocol import steps_actions as do
 from taskgraph.protocol.checkpoint_requests import Requests
+from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import LocalView, NextStep, StepsAction
 from taskgraph.protocol.steps_member import AT_THE_END, StepsMember, StepsOptions
 from taskgraph.protocol.stopping import Unrestorable
+from taskgraph.protocol.summary import Summary
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.provenance import Provenance
 from taskgraph.resume.task_state import TaskState
-from taskgraph.snapshots.hooks import JoinedRanks, ProgramHooks
+from taskgraph.snapshots.definition import Conclude, JobDefinition, JoinedRanks
 from taskgraph.state import directories, large_state, seeds
 from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import note_gap
@@ -155,17 +158,8 @@ class Session:
         self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
         self._warned_of: set[str] = set()
 
-        job.set_task_builder(lambda task: self._engine if task == self.meetings.rank else Backup())
         job.position = lambda: self.progress.position(self.beats, is_resuming=self.saved is not None)
-        job.hooks = ProgramHooks(
-            other_ranks=self.state.note_other_ranks,
-            resumes=None if provenance is None else provenance.compare,
-            joined=self._join,
-            with_checkpoints=self._use,
-            locate=self._locate,
-            steps_at=self.progress.steps_at,
-            watched=self.watched,
-        )
+        job.definition = _StepsDefinition(self, provenance)
 
     @property
     def saved(self) -> TaskState | None:
@@ -541,21 +535,6 @@ class Session:
 
     # ---- for the engine ----
 
-    def _join(self, ranks: JoinedRanks) -> None:
-        self.meetings.join(ranks.communicator, ranks.local, RankStatusTable.open(ranks.status_table))
-        if self.job.config.check is None:
-            self.repeated.keep_beside(HostDir(ranks.directory).slots)
-        directories.ranks[0] = AllRanks(ranks.communicator, ranks.local, ranks.directory, self._meet_for_files)
-
-    def _use(self, checkpoints: Requests) -> None:
-        self._checkpoints = checkpoints
-        checkpoints.amend_stops(self._amend_stop)
-        checkpoints.before_each(self.files.sync)
-
-    def _locate(self, boundary: Epoch) -> str | None:
-        where = self.progress.locate(boundary)
-        return Unrestorable(where) if where and any(gap.stops_resume for gap in self.verdict.gaps.values()) else where
-
     def _amend_stop(self, ending: Ending, boundary: Epoch) -> Ending:
         return self.member.amend_stop(ending, boundary, next(iter(self.verdict.brief()), None))
 
@@ -563,6 +542,43 @@ class Session:
         self.state.load(parts, self.job.config, self.meetings.rank, from_file=from_file)
         self.job.has_kept_steps = self.state.current.has_returned
         self.watched.is_on_its_way_back = self.state.has_resumed
+
+
+class _StepsDefinition(JobDefinition):
+    """A session, as the engine sees it."""
+
+    needs = OF_STEPS
+
+    def __init__(self, session: Session, provenance: Provenance | None) -> None:
+        super().__init__(
+            session.job.config, lambda task: session._engine if task == session.meetings.rank else Backup()
+        )
+        self._session, self._provenance, self.watched = session, provenance, session.watched
+
+    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+        assert self._provenance is not None
+        if manifest.num_tasks != self.config.num_tasks:
+            self._session.state.note_other_ranks(manifest)
+        self._provenance.compare(summaries, conclude)
+
+    def joined(self, ranks: JoinedRanks) -> None:
+        session = self._session
+        session.meetings.join(ranks.communicator, ranks.local, RankStatusTable.open(ranks.status_table))
+        if self.config.check is None:
+            session.repeated.keep_beside(HostDir(ranks.directory).slots)
+        directories.ranks[0] = AllRanks(ranks.communicator, ranks.local, ranks.directory, session._meet_for_files)
+
+    def use_checkpoints(self, checkpoints: Requests) -> None:
+        self._session._checkpoints = checkpoints
+        checkpoints.amend_stops(self._session._amend_stop)
+        checkpoints.before_each(self._session.files.sync)
+
+    def locate(self, boundary: Epoch) -> str | None:
+        where, gaps = self._session.progress.locate(boundary), self._session.verdict.gaps
+        return Unrestorable(where) if where and any(gap.stops_resume for gap in gaps.values()) else where
+
+    def steps_at(self, boundary: Epoch) -> int | None:
+        return self._session.progress.steps_at(boundary)
 
 
 class _Watched(Engine):

@@ -78,8 +78,8 @@ def run(
         raise UsageError(f"job={job!r} is neither a Job nor a function")
     program = cast("Job", job).program()
     refuse_in_one_process(program.config.faults)
-    config, place = program.config, program.place
-    primaries = () if place is None else place(workers_among(ranks, config.backups, config.placement)).primaries
+    config = program.config
+    primaries = program.place(workers_among(ranks, config.backups, config.placement)).primaries
     layout = assign(config.num_tasks, [HERE] * ranks, config.backups, config.placement, primaries)
     decision = initial_decision(dict.fromkeys(range(ranks), HERE), layout)
     network = Loopback(ranks)

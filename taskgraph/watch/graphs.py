@@ -9,7 +9,7 @@ import numpy as np
 from taskgraph.ids import ChannelId, CollectiveId
 from taskgraph.record.bounds import GRAPH_TASKS
 from taskgraph.record.model import Channel, Variable
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 
 
 def protected_by(replicas: Iterable[Replica]) -> list[Variable]:

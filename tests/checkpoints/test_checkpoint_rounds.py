@@ -32,7 +32,7 @@ from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.stopping import PATIENCE_S, TERM_S
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import note
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.slot_file import Form
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.snapshots.snapshot_writer import SnapshotWriter

@@ -18,8 +18,8 @@ from taskgraph.protocol.inventory import CommitPoint, SnapshotId
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.placement import Layout
 from taskgraph.snapshots.copies import decode_copy, encode_copy
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.notes import note
-from taskgraph.snapshots.replicas import JobDefinition
 from taskgraph.snapshots.slot_delta import Base, Delta, DeltaHead
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 
@@ -79,9 +79,7 @@ class Sent(Pump):
 
 def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written():
     snapshots, sent = Full(), Sent()
-    program = JobDefinition(
-        Config.from_env({}, name="copies", num_tasks=1, backups=1, epochs=9), lambda task: Idle(), {}
-    )
+    program = JobDefinition(Config.from_env({}, name="copies", num_tasks=1, backups=1, epochs=9), lambda task: Idle())
     decision = initial_decision({0: "a", 1: "b"}, Layout(((0, 1),)))
     worker = Worker(
         program,

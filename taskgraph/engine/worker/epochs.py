@@ -36,7 +36,8 @@ from taskgraph.protocol.snapshot_plan import Vote
 from taskgraph.protocol.tree import tree_place
 from taskgraph.record.activity import counts_as
 from taskgraph.record.model import Activity
-from taskgraph.snapshots.replicas import JobDefinition, Replicas
+from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Transport
 
@@ -77,7 +78,7 @@ class Epochs:
         self._committer = copying.committer
         self.lookahead = Lookahead(rank, member, replicas, runner, transport, control)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
-        is_timed = definition.is_graph and bool(config.watch or config.balance)
+        is_timed = definition.needs.composes_graphs and bool(config.watch or config.balance)
         self.balancing = Balancing(
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
         )

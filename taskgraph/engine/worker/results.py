@@ -20,7 +20,7 @@ from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.tree import subtree, tree_place
-from taskgraph.snapshots.replicas import Encoded
+from taskgraph.snapshots.definition import Encoded
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.codec import MAX_FRAMES, Codec
 

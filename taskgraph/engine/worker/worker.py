@@ -38,7 +38,9 @@ from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
 from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
-from taskgraph.snapshots.replicas import JobDefinition, Replica, Replicas
+from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import HandedOver, Replicas
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
@@ -88,6 +90,7 @@ class Worker:
         connect: Connect | None,
         snapshots: SnapshotStore,
         control: Control,
+        handed_over: dict[TaskId, HandedOver] | None = None,
     ) -> None:
         config = definition.config
         self._rank = rank
@@ -103,13 +106,13 @@ class Worker:
             fast_commit=FastCommit,
         )
         codec = definition.codec()
-        self._runner = GraphRunner(codec) if definition.is_graph else EpochRunner(codec)
+        self._runner = GraphRunner(codec) if definition.needs.composes_graphs else EpochRunner(codec)
         self._transport: Transport | None = None
         if connect is not None:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
-            self._transport.streams_copies = definition.is_graph and self._transport.moves_in_background
+            self._transport.streams_copies = definition.needs.composes_graphs and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
         self._delays: Delays | None = None
@@ -119,10 +122,10 @@ class Worker:
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         ends = ChannelEnds(self._runner, self._messenger, self._collectives, self._delays)
-        self._replicas = Replicas(definition, self._runner, ends)
+        self._replicas = Replicas(definition, self._runner, ends, handed_over or {})
         if self._delays is not None:
             self._delays.replicas = self._replicas
-        self._take_results = definition.take_results
+        self._definition = definition
         self._results = ResultExchange(rank, codec, self._transport, only_main=config.results == "main")
         self._awaits_results = False
         self._inbox = Inbox(self._execute)
@@ -206,14 +209,14 @@ class Worker:
     @property
     def has_results(self) -> bool:
         """Whether this rank could be the main one of a job that has finished."""
-        if self._take_results is None:
+        if not self._definition.needs.gathers_results:
             return self._decision.layout.primary(0) == self._rank
         return self._results.is_complete
 
     def hand_results_over(self, *, is_main: bool) -> None:
         """Give the results of a graph that has finished to its driver."""
-        if self._take_results is not None and self._results.is_complete:
-            self._take_results(self._results.known, is_main)
+        if self._results.is_complete:
+            self._definition.take_results(self._results.known, is_main=is_main)
 
     def _fail(self, error: BaseException) -> None:
         """End the job because of an error, unless its epoch has run ahead or a failure came first."""
@@ -424,7 +427,7 @@ class Worker:
             trace.hook("exit", (self._member.generation, exiting))
             trace.hook("commit.exiting", None)
         results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
-        if self._take_results is None:
+        if not self._definition.needs.gathers_results:
             return self._member.exited()
         self._results.add(results)
         self._awaits_results = True

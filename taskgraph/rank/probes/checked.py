@@ -9,7 +9,8 @@ from taskgraph import trace
 from taskgraph.checkpoints.check import CheckRecorder
 from taskgraph.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.protocol import messages as do
-from taskgraph.snapshots.replicas import Replica, Replicas
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.samples import samples_of
 
 

@@ -18,7 +18,7 @@ from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.faults import Fault
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.samples import contents
 from taskgraph.tasks.canonical import digest_of
 

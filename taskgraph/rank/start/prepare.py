@@ -27,7 +27,7 @@ from taskgraph.rank.start.etcd import own_etcd
 from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_job, remove_of_other_ranks
 from taskgraph.rank.start.skipped_jobs import forget_if_displaced
 from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import launchers, returns_0_without_ranks
@@ -47,11 +47,9 @@ log = logging.getLogger(__name__)
 
 def placed_by_user(communicator: Intracomm, definition: JobDefinition) -> Placed:
     """Return where the user wants the tasks. The root decides: the weights may differ between ranks."""
-    config, place = definition.config, definition.place if communicator.rank == ROOT else None
-    if not definition.is_graph:
-        return Placed()
+    config = definition.config
     workers = workers_among(communicator.size, config.backups, config.placement)
-    own = together(communicator, lambda: Placed() if place is None else place(workers))
+    own = together(communicator, lambda: definition.place(workers) if communicator.rank == ROOT else None)
     placed: Placed = communicator.bcast(own, root=ROOT)
     return placed
 

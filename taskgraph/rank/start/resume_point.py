@@ -32,8 +32,7 @@ from taskgraph.protocol.checkpoints import Manifest, Name, share_of, template_of
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
-from taskgraph.snapshots.hooks import Conclude
-from taskgraph.snapshots.replicas import JobDefinition
+from taskgraph.snapshots.definition import Conclude, JobDefinition
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -188,14 +187,11 @@ def compare_with_checkpoint(
     CheckpointError
         The store cannot be read.
     """
-    resumes = definition.hooks.resumes
-    manifest = None if resumes is None else ask(store, partial(store.manifest, name))
-    if resumes is None or manifest is None:
+    manifest = ask(store, partial(store.manifest, name)) if definition.needs.saves_process else None
+    if manifest is None:
         return lambda conclude: None
-    if definition.hooks.other_ranks is not None and manifest.num_tasks != definition.config.num_tasks:
-        definition.hooks.other_ranks(manifest)
     summaries = {task: read_summary(store, manifest, template_of(task, manifest.num_tasks)) for task in tasks}
-    return partial(resumes, {task: one for task, one in summaries.items() if one is not None})
+    return partial(definition.resumes, manifest, {task: one for task, one in summaries.items() if one is not None})
 
 
 def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:

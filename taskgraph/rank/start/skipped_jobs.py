@@ -16,7 +16,7 @@ from taskgraph.config import Config
 from taskgraph.ids import Rank
 from taskgraph.protocol.checkpoints import inputs_of
 from taskgraph.protocol.ending import Ending
-from taskgraph.snapshots.replicas import Replica
+from taskgraph.snapshots.replica import Replica
 from taskgraph.state.digest import checksum
 from taskgraph.system.supervised import SupervisedAttempt
 

@@ -1,0 +1,155 @@
+"""The interface between the engine and a program. Graphs, `taskgraph.run` and `taskgraph.steps` each implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
+
+from taskgraph.config import Config
+from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.program_needs import OF_TASKS, ProgramNeeds
+from taskgraph.protocol.checkpoint_requests import Requests
+from taskgraph.protocol.checkpoints import Manifest
+from taskgraph.protocol.placement import Placed
+from taskgraph.protocol.stopping import epoch_at
+from taskgraph.protocol.summary import Summary
+from taskgraph.record.activity import Watched
+from taskgraph.snapshots.replica import Replica
+from taskgraph.tasks.codec import Codec
+from taskgraph.tasks.framework import Framework
+from taskgraph.tasks.linkage import Linkage
+from taskgraph.tasks.task import Task
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
+"""Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
+
+Encoded = list[Any]
+"""The result of a task, as the frames of a `Codec`. None has no frame."""
+
+
+class JobDefinition:
+    """A job as its driver has defined it, the same on every rank. A kind of program overrides what it needs.
+
+    The engine calls the methods in the order in which they stand here. Where the engine itself has to behave
+    differently, it asks `needs`.
+
+    Attributes
+    ----------
+    build
+        Returns the task with an id. The caller checks that it is a `Task`.
+    watched
+        Tells the sampler what the program does. None: the worker knows that.
+    """
+
+    needs: ClassVar[ProgramNeeds] = OF_TASKS
+    codec: ClassVar[type[Codec]] = Codec
+    linkages: Mapping[str, Linkage] = {}
+    watched: Watched | None = None
+
+    def __init__(self, config: Config, build: Callable[[TaskId], object]) -> None:
+        self.config, self.build = config, build
+
+    # ---- the start ----
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        """Settle with the other ranks, if there are any, how the job begins. This may replace `config`."""
+
+    def place(self, workers: int) -> Placed:
+        """Return where the user wants the tasks, given the number of ranks that run tasks."""
+        return Placed()
+
+    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+        """Compare the program with the checkpoint that it resumes from, given the summaries of this rank's tasks."""
+
+    def joined(self, ranks: JoinedRanks) -> None:
+        """Take note of the other ranks. Called only under a launcher."""
+
+    def use_checkpoints(self, checkpoints: Requests) -> None:
+        """Take note of where to ask for checkpoints. Called only if the job has any."""
+
+    def audit(self) -> Audit | None:
+        """Return what looks for unprotected state on a rank, or None if the tasks do that themselves."""
+        return None
+
+    # ---- the tasks ----
+
+    def wrap(self, task_id: TaskId, task: Task) -> Task:
+        """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
+        return task
+
+    def replica_of(self, task: Task, framework: Framework) -> Replica:
+        """Return a task whose `init` has just returned, together with its protected state."""
+        return Replica(framework.task_id, task, framework, framework.close_init())
+
+    def locate(self, boundary: Epoch) -> str | None:
+        """Say where the job is at a boundary, for messages."""
+        return epoch_at(boundary)
+
+    def steps_at(self, boundary: Epoch) -> int | None:
+        """Return how many steps the outermost loop had done at a boundary, or None if `locate` has that number."""
+        return None
+
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
+        """Take the results of a job that has finished, if it `ProgramNeeds.gathers_results`."""
+
+
+class JoinedRanks(NamedTuple):
+    """The ranks of a job, as one of them finds them.
+
+    Attributes
+    ----------
+    communicator, local
+        All ranks, and those of this host.
+    directory, status_table
+        The directory of the host, and the file of its `RankStatusTable`.
+    """
+
+    communicator: Intracomm
+    local: Sequence[Rank]
+    directory: Path
+    status_table: Path
+    board: Board
+
+
+class Board(Protocol):
+    """Where ranks leave notes for each other. No method waits."""
+
+    def post(self, notes: Mapping[str, bytes], awaited: Collection[str]) -> None:
+        """Write notes by subject, and begin to look for those of other ranks on the subjects in `awaited`."""
+
+    def answer(self, subject: str) -> bytes | None:
+        """Return the note of another rank on a subject, or None if none has been seen."""
+
+
+class Audit(Protocol):
+    """Looks for state that the tasks of a rank need, and do not protect.
+
+    Attributes
+    ----------
+    reasons
+        Why the job is not protected. Other threads read it, so it is replaced and never changed.
+    """
+
+    reasons: tuple[str, ...]
+
+    def build(self, make: Callable[[], Replica]) -> Replica:
+        """Call the function that builds a task and runs its `init`."""
+
+    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
+        """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
+
+    def before_look(self) -> None:
+        """Prepare `look`, before its epoch."""
+
+    def look(self, epoch: Epoch) -> Epoch:
+        """Look at the tasks after an epoch. Return the epoch of the next look."""
+
+    def add_finding(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that the engine has found not to be protected."""
+
+    def close(self) -> None:
+        """Stop watching the tasks, until the next `begin`."""
