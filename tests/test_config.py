@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import FrozenInstanceError, fields
+from dataclasses import FrozenInstanceError
 from datetime import timedelta
 from pathlib import Path
 
@@ -41,19 +41,6 @@ def config(**options: object) -> Config:
 def test_a_name_and_a_number_of_tasks_are_enough():
     made = config()
     assert (made.name, made.num_tasks, made.backups, made.epochs, made.etcd) == ("job", 4, 0, None, ())
-
-
-def test_every_option_says_what_it_means():
-    text = (Config.__doc__ or "") + open_source()
-    for field in fields(Config):
-        after = text.split(f"\n    {field.name}: ")[1]
-        assert after.split("\n")[1].strip().startswith('"""'), field.name
-
-
-def open_source() -> str:
-    import inspect
-
-    return inspect.getsource(Config)
 
 
 def test_a_config_does_not_change():
@@ -197,7 +184,7 @@ def test_an_endpoint_may_be_an_address_of_ipv6():
         ({"etcd_cert": __file__}, "etcd_cert and etcd_key belong together"),
         ({"etcd_key": __file__}, "etcd_cert and etcd_key belong together"),
         ({"etcd_cert": __file__, "etcd_key": __file__}, "etcd_cert needs etcd_ca"),
-        ({"etcd_ca": "/no/such/file"}, "etcd_ca='/no/such/file' cannot be read"),
+        ({"etcd_ca": "/no/such/file"}, "etcd_ca='/no/such/file' is not a file that can be read"),
     ],
 )
 def test_options_of_etcd_that_do_not_fit_together_are_refused(options, message):
@@ -219,8 +206,8 @@ def test_the_password_comes_from_wherever_it_was_given(tmp_path):
     assert config().password() is None
 
 
-def test_an_argument_that_is_no_option_is_an_error_of_python():
-    with pytest.raises(TypeError, match="backup"):
+def test_an_argument_that_is_no_option_is_refused_and_the_right_one_is_named():
+    with pytest.raises(UsageError, match="backup=1 is not an option; write backups"):
         config(backup=1)
 
 

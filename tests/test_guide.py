@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
+import runpy
 import subprocess
 import sys
-from dataclasses import MISSING, fields
 from pathlib import Path
 
 import pytest
 
 import taskgraph as tg
-from taskgraph.config import Config
+from taskgraph.config import VALUES
 from tests import scripts
 from tests.pages import ROOT, blocks
 
@@ -29,10 +29,9 @@ def first_block(page, language):
     return re.search(rf"```{language}\n(.*?)```", page, re.DOTALL).group(1)
 
 
-def test_the_page_of_options_has_every_option_with_its_default():
-    options = {name: row[1].strip("`") for row in rows(OPTIONS) for name in re.findall(r"`(\w+)`", row[0])}
-    defaults = {field.name: "" if field.default is MISSING else repr(field.default) for field in fields(Config)}
-    assert {name: options.get(name) for name in defaults} == defaults
+def test_the_page_of_options_follows_from_their_declarations():
+    assert runpy.run_path(ROOT / "docs" / "site" / "option_tables.py")["page"]() == OPTIONS, "run that script"
+    assert {name for row in rows(OPTIONS) for name in re.findall(r"`(\w+)`", row[0])} == set(VALUES)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,18 @@ PACKAGE = ROOT / "taskgraph"
 
 # The lowest first. Folders that share a line do not import each other.
 LAYERS = (
-    ("config", "errors", "garbage", "ids", "notices", "old_paths", "program_needs", "spelling", "trace"),
+    (
+        "config",
+        "errors",
+        "garbage",
+        "ids",
+        "notices",
+        "old_paths",
+        "option_values",
+        "program_needs",
+        "spelling",
+        "trace",
+    ),
     ("protocol",),
     ("record",),
     ("tasks",),

@@ -60,7 +60,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
 
 def _find_etcd(facts: Facts, environ: Mapping[str, str]) -> None:
     if endpoints := from_environment("etcd", environ):
-        facts.etcd = f"yours, at {endpoints}"
+        facts.etcd = f"yours, at {','.join(endpoints)}"
         return
     try:
         program = find_etcd()

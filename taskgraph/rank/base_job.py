@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from datetime import timedelta
-from functools import wraps
+from collections.abc import Callable
+from functools import cache, wraps
 from types import FunctionType
 from typing import Any, Protocol
 
 from taskgraph.checkpoints.inputs import describe
 from taskgraph.checkpoints.relative_place import with_place_of_command
 from taskgraph.checkpoints.same_name import JobNumber
-from taskgraph.config import Config, Placement, Resuming
+from taskgraph.config import KINDS, Config, ProgramKind
 from taskgraph.errors import UsageError
 from taskgraph.garbage import while_importing
 from taskgraph.ids import TaskId
@@ -22,7 +21,7 @@ from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.snapshots.definition import JobDefinition
-from taskgraph.system.launcher import Launched, detect, launchers, warn_of_lone_tasks
+from taskgraph.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
 from taskgraph.system.memory import available_memory
 from taskgraph.system.mpi_finalize import finalize_postponed
 from taskgraph.system.processes import Process
@@ -83,61 +82,38 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
         )
 
 
+@cache  # a program may configure its job several times
+def _warn_of_no_effect(option: str, kind: ProgramKind) -> None:
+    if not rank_in(os.environ):
+        others = " and ".join(other.value for other in KINDS[option])
+        logging.getLogger(__name__).warning(
+            "%s= has no effect on %s, only on %s: remove it", option, kind.value, others
+        )
+
+
 class BaseJob:
     """Options and a task builder, and the start in this process or as a rank. `taskgraph.Job` has the parameters."""
 
-    _runs_ahead = False
-    """Whether the option ``lookahead`` applies. The steps of a loop program meet in MPI calls anyway."""
+    _kind = ProgramKind.GRAPH
+    """Decides which options apply."""
 
-    def __init__(
-        self,
-        name: str,
-        num_tasks: int,
-        *,
-        epochs: int | None = None,
-        backups: int | None = None,
-        placement: Placement | None = None,
-        checkpoint: str | os.PathLike[str] | None = None,
-        checkpoint_every: int | str | timedelta | None = None,
-        resume: Resuming | None = None,
-        inputs: object = None,
-        seed: int | None = None,
-        etcd: str | Sequence[str] | None = None,
-        **options: Any,
-    ) -> None:
+    def __init__(self, name: str, num_tasks: int, /, **options: Any) -> None:
         name_warnings()
         note_launchers(process.pid for process in launchers(Process.current()))
-        unknown = sorted(options.keys() - Config.__slots__)
-        if unknown:
-            raise UsageError(f"{unknown[0]}={options[unknown[0]]!r}: Job has no option of that name")
         for option, value in (("name", name), ("num_tasks", num_tasks)):
             if value is None:
                 raise UsageError(f"{option}=None: every job needs one")
-        if not isinstance(etcd, str | Sequence | None):
-            raise UsageError(f"etcd={etcd!r} is neither 'host:port,...' nor a sequence of endpoints")
         faults = options.get("faults")
         if isinstance(faults, Fault | Draw):
             options["faults"] = str(faults)
         elif faults is not None and not isinstance(faults, str):
             options["faults"] = "; ".join(map(str, faults))
-        self.config = Config.from_env(
-            os.environ,
-            name=name,
-            num_tasks=num_tasks,
-            epochs=epochs,
-            backups=backups,
-            placement=placement,
-            checkpoint=checkpoint,
-            checkpoint_every=checkpoint_every,
-            resume=resume,
-            inputs=describe(inputs) or None,
-            seed=seed,
-            etcd=etcd if etcd is None or isinstance(etcd, str) else tuple(etcd),
-            **options,
-        )
-        if not self._runs_ahead:
-            self.config = replace(self.config, lookahead=0)
-        if checkpoint is None:
+        settled = {"name": name, "num_tasks": num_tasks, "inputs": describe(options.get("inputs")) or None}
+        self.config = Config.from_env(os.environ, self._kind, **options | settled)
+        for option, value in options.items():
+            if value is not None and self._kind not in KINDS[option]:
+                _warn_of_no_effect(option, self._kind)
+        if options.get("checkpoint") is None:
             self.config = with_place_of_command(self.config)
         if self.config.uses_steps:
             raise UsageError("placement='steps' is not one of buddy, dedicated")
@@ -181,15 +157,6 @@ class BaseJob:
             In a job with a single process, any exception of user code, unchanged.
         """
         program = self.program()
-        limit_s, grid = program.config.max_lost_s, program.config.snapshot_grid
-        if limit_s is not None and grid is not None and program.needs.composes_graphs:
-            raise UsageError(
-                f"max_lost_s={limit_s} and protect_every={grid} both say when to take snapshots: give one of them"
-            )
-        if program.config.random_streams and not program.needs.composes_graphs:
-            raise UsageError("random_streams=1 is for graphs: a loop saves the global generators, so leave it out")
-        if program.config.balance and not program.needs.composes_graphs:
-            raise UsageError("balance=1 is for graphs: the tasks of a loop move only after a failure, so leave it out")
         number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
         if number is not None:
             program.config = number.config

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
-from taskgraph.config import Config, from_environment
+from taskgraph.config import Config, ProgramKind, from_environment
 from taskgraph.engine.site import together
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -55,6 +55,8 @@ log = logging.getLogger(__name__)
 
 class _LoopJob(BaseJob):
     """A job that runs loop programs. People see the steps of its loops, not the epochs."""
+
+    _kind = ProgramKind.RUN
 
     def __init__(self, name: str, tasks: int, **options: Any) -> None:
         super().__init__(name, tasks, **options)
@@ -127,7 +129,7 @@ def _number_of_tasks(config: Config) -> int:
         if launched is None or launched.size == 1:
             raise
         # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
-        logging.getLogger(__name__).warning("the number of tasks of the checkpoint is not known: %s", error)
+        log.warning("the number of tasks of the checkpoint is not known: %s", error)
     attempt = SupervisedAttempt.of(config.supervised)
     if attempt is not None and attempt.number:
         return attempt.first_ranks
@@ -165,8 +167,7 @@ def run(
         is a method, each task gets a copy of the object, and the original stays as it is.
     args
         The function's arguments. Each task gets its own copies, but read-only arrays are shared. A run that resumes
-        from a
-        checkpoint needs the same arguments, but its loops may have more steps.
+        from a checkpoint needs the same arguments, but its loops may have more steps.
     tasks
         Number of tasks to spread over the processes. When a process dies, its tasks move to others. The default is
         ``TASKGRAPH_NUM_TASKS`` if set, else the number in the checkpoint, else the number of processes.
@@ -174,7 +175,7 @@ def run(
         Name of the job. The default is ``TASKGRAPH_NAME`` if set, else the function's name. With `checkpoint`, you must
         set either this argument or the variable.
     **options
-        The options of `taskgraph.Job`.
+        Options such as `backups`, `checkpoint` and `strict`. One that only other kinds of program have gets a warning.
 
     Returns
     -------
@@ -186,7 +187,7 @@ def run(
     SystemExit
         The job failed. The reason was printed.
     UsageError
-        `function` is not a function, does not take `args`, or an option is invalid.
+        `function` is not a function, does not take `args`, or an option is invalid; or a strict job is not protected.
     """
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
@@ -201,10 +202,9 @@ def run(
     if status:
         raise SystemExit(status)
     if 0 in job.made and not any(task.has_looped for task in job.made.values()):
-        log.warning(
-            "%s has ended without a loop over comm.steps, so it was not protected: a failure or a time limit would "
-            "have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`",
-            program.name,
+        program.report_gap(
+            f"{program.name} has ended without a loop over comm.steps, so it was not protected: a failure or a time "
+            "limit would have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`"
         )
     return job.made[0].result if 0 in job.made else None
 
@@ -235,12 +235,6 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     if job.config.checkpoint is not None and options.get("inputs") is None:
         job.config = replace(job.config, inputs=(ARGUMENTS, *program.inputs()))
     config = job.config
-    if config.epochs is not None:
-        raise UsageError(f"epochs={config.epochs}: a loop program has steps: give their number to comm.steps")
-    if config.protect_every not in (None, 1):
-        raise UsageError(
-            f"protect_every={config.protect_every}: a loop program itself decides when its state is copied"
-        )
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
     job.config = replace(config, protect_every=1)
@@ -255,7 +249,7 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
         return task
 
     job.set_task_builder(build)
-    job.private = program.private
+    job.private, program.is_strict = program.private, bool(job.config.strict)
     if job.config.checkpoint is not None:
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):

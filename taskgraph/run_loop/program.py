@@ -84,12 +84,17 @@ class Program:
         What each task has done in this process after the last boundaries, by their times. 0: after its start.
     lost
         What the loop has changed at module level of this process, as an error. No task can restart here then.
+    is_strict, refusal
+        The option ``strict``, and the error that it has caused.
 
     Raises
     ------
     UsageError
         `function` is no function, or `args` do not fit it.
     """
+
+    is_strict = False
+    refusal: UsageError | None = None
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         function, keywords = _without_partial(function)
@@ -139,17 +144,24 @@ class Program:
         name = type(self._owner).__name__ if self.function.__name__ == "__call__" else self.function.__name__
         return name.strip("_") if name.strip("_").isidentifier() else "program"
 
+    def report_gap(self, message: str, topic: str | None = None) -> None:
+        """Warn that the job is not protected, only once if there is a `topic`. Raise `UsageError` if it is strict."""
+        if self.is_strict:
+            self.refusal = UsageError(f"NOT PROTECTED, and the job is strict: {message}")
+            raise self.refusal
+        if topic not in self._warned_of:
+            self._warned_of.update([topic] if topic else [])
+            log.warning("%s", message)
+
     def warn_of_unseen(self, objects: Iterable[str]) -> None:
         """Warn once of each object outside of the function that a failure would reset."""
         for one in objects:
-            if one not in self._warned_of:
-                self._warned_of.add(one)
-                log.warning(
-                    "%s cannot be copied. The tasks of a process share it, and a task that moves finds that of another "
-                    "process: the loop must not change it. Say how to keep it by tg.register, or by tg.scratch that "
-                    "the result does not depend on it",
-                    one,
-                )
+            self.report_gap(
+                f"{one} cannot be copied. The tasks of a process share it, and a task that moves finds that of another "
+                "process: the loop must not change it. Say how to keep it by tg.register, or by tg.scratch that "
+                "the result does not depend on it",
+                topic=one,
+            )
 
     def list_changes(self, task: TaskId, changes: str) -> None:
         """Say once which values of a task begin differently than in the run that wrote its checkpoint."""
@@ -180,17 +192,16 @@ class Program:
     def warn_of_threads(self) -> None:
         """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
         for thread in threading.enumerate():
-            if thread not in self._threads and runs_program(thread) and "threads" not in self._warned_of:
-                self._warned_of.add("threads")
-                log.warning(
-                    "the thread %s runs across steps. A failure loses its variables, and it begins again: if the "
-                    "result depends on it, join it in each step, or use a concurrent.futures.Executor, whose results "
-                    "are kept",
-                    thread.name,
+            if thread not in self._threads and runs_program(thread):
+                self.report_gap(
+                    f"the thread {thread.name} runs across steps. A failure loses its variables, and it begins again: "
+                    "if the result depends on it, join it in each step, or use a concurrent.futures.Executor, whose "
+                    "results are kept",
+                    topic="threads",
                 )
 
     def warn_of_difference(self, difference: str) -> None:
-        """Warn once that a step has run again, and has done something else than the first time."""
+        """Warn once that a repeated step differs. Even a strict job continues, since a timer may be the cause."""
         if "difference" not in self._warned_of:
             self._warned_of.add("difference")
             log.warning(

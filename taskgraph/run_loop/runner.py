@@ -173,8 +173,8 @@ class Runner:
         try:
             self.result = self._call()
             self._replay.end()
-            if self._failure is not None:
-                raise self._failure
+            if failure := self._failure or self._program.refusal:  # the function may have caught it
+                raise failure
             self._keeps_result = self._can_keep_result()
             self._count_last_loop()
             self.count = Count(self._earlier_steps, self._earlier_steps)
@@ -212,9 +212,8 @@ class Runner:
         try:
             dumps(self.result)
         except Exception as error:
-            log.warning(
-                "the result of task %d is lost if this process dies, as it cannot be copied: %s", self.id, error
-            )
+            lost = f"the result of task {self.id} is lost if this process dies"
+            self._program.report_gap(f"{lost}, as it cannot be copied: {error}")
             return False
         return True
 
@@ -307,10 +306,8 @@ class Runner:
         if isinstance(state, UsageError):
             if not self._has_warned_of_state:
                 price = "end the job" if self._program.lost else "cost all steps since then"
-                log.warning(
-                    "task %d cannot be saved from step %d on, and a failure would %s: %s",
-                    self.id, self.count.step, price, state,
-                )  # fmt: skip
+                unsaved = f"task {self.id} cannot be saved from step {self.count.step} on"
+                self._program.report_gap(f"{unsaved}, and a failure would {price}: {state}")
             self._has_warned_of_state = True
             return False
         if self._is_watched:

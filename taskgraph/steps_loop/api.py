@@ -167,8 +167,8 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
     scratch
         Names of variables not to save. After a failure they keep the value that the code before the loop gives them.
     **options
-        The options of `taskgraph.Job`, such as `checkpoint` and `name` (by default the script's name). Pass them to the
-        program's first loop. ``other_ranks=True`` lets the job resume on a different number of ranks. So does a
+        Options such as `checkpoint` and `name` (by default the script's name). Pass them to the program's first loop.
+        ``other_ranks=True`` lets the job resume on a different number of ranks. So does a
         dictionary that maps names to redistribution rules: a `split`, ``"sum"``, ``"rank 0"``, ``"own"``, ``"anew"``,
         or a function that takes the list of all old ranks' values and returns this rank's value.
 

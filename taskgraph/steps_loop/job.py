@@ -16,7 +16,7 @@ from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.checkpoints.loading import ranks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.checkpoints.schedule import NEVER_S
-from taskgraph.config import Config, from_environment
+from taskgraph.config import Config, ProgramKind, from_environment
 from taskgraph.errors import UsageError
 from taskgraph.notices import notice
 from taskgraph.protocol.ending import Ending
@@ -30,14 +30,6 @@ from taskgraph.system.launcher import Launched, detect
 from taskgraph.system.mpi import open_communicator
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.watch.console.reporter import Reporter
-
-_FIXED = {
-    "num_tasks": "there is one task for each rank",
-    "tasks": "there is one task for each rank",
-    "epochs": "a loop has steps",
-    "protect_every": "a loop itself decides when its state is copied",
-    "placement": "each task stays on its rank",
-}
 
 
 class StepsJob(BaseJob):
@@ -57,12 +49,11 @@ class StepsJob(BaseJob):
         Whether this launch has resumed from a state that has the work of any step.
     """
 
+    _kind = ProgramKind.STEPS
     definition: JobDefinition
 
     def __init__(self, options: Mapping[str, Any], ranks: int) -> None:
         options = dict(options)
-        for option in _FIXED.keys() & options.keys():
-            raise UsageError(f"{option}={options[option]!r} is not an option of tg.steps: {_FIXED[option]}")
         self.rules: dict[str, Rule] = {}
         if isinstance(other_ranks := options.get("other_ranks"), Mapping):
             self.rules, options["other_ranks"] = checked_rules(other_ranks), True
@@ -75,7 +66,7 @@ class StepsJob(BaseJob):
         # A check waits for its checkpoint before the next step. With backups that would be forever, because a
         # boundary is written once it is safe, and only the next boundary tells that.
         backups = 0 if config.check is not None else min(config.backups, ranks - 1)
-        self.config = replace(config, placement="steps", epochs=None, protect_every=1, inputs=inputs, backups=backups)
+        self.config = replace(config, placement="steps", protect_every=1, inputs=inputs, backups=backups)
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)

@@ -140,8 +140,3 @@ def test_with_dedicated_backups_the_function_gets_only_the_ranks_that_work():
 def test_a_mistake_is_named(options, message):
     with pytest.raises(tg.UsageError, match=message):
         groups(2, 3, **options)
-
-
-def test_a_loop_refuses_to_balance():
-    with pytest.raises(tg.UsageError, match="balance=1 is for graphs"):
-        tg.run(lambda comm: None, tasks=1, balance=1)

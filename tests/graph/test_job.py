@@ -128,14 +128,14 @@ def test_a_class_that_takes_no_task_id_is_refused_with_the_line_to_write():
         ({"name": "no name"}, r"name='no name' is not a valid name"),
         ({"name": None}, r"name=None: every job needs one"),
         ({"num_tasks": None}, r"num_tasks=None: every job needs one"),
-        ({"etcd": 5}, r"etcd=5 is neither"),
+        ({"etcd": 5}, r"etcd=5 is not 'host:port"),
         ({"name": ""}, r"name='' is not a valid name"),
         ({"name": "../etc"}, r"name='../etc' is not a valid name"),
         ({"epochs": 0}, r"epochs=0 is out of bounds"),
         ({"backups": -1}, r"backups=-1 is out of bounds"),
         ({"placement": "near"}, r"placement='near' is not one of buddy, dedicated"),
         ({"seed": -1}, r"seed=-1 is out of bounds"),
-        ({"bakups": 1}, r"bakups=1: Job has no option of that name"),
+        ({"bakups": 1}, r"bakups=1 is not an option; write backups"),
         ({"etcd": "nowhere"}, r"etcd='nowhere' is not an endpoint"),
     ],
 )
@@ -240,5 +240,5 @@ def test_more_tasks_than_the_memory_holds_are_refused(monkeypatch):
 
 
 def test_a_place_for_checkpoints_that_is_longer_than_any_path_is_refused():
-    with pytest.raises(tg.UsageError, match="has 40000 characters"):
+    with pytest.raises(tg.UsageError, match="of 1 to 4096 characters"):
         tg.Job("long", num_tasks=1, checkpoint="a/" * 20_000)

@@ -53,8 +53,3 @@ def test_the_numbers_depend_only_on_the_seed_and_the_call(draw):
     assert drawn(draw, ranks=3) == alone
     assert drawn(draw, rehearse=1) == alone
     assert not set(drawn(draw, seed=1).values()) & set(alone.values())
-
-
-def test_a_loop_refuses_the_option():
-    with pytest.raises(tg.UsageError, match="random_streams=1 is for graphs"):
-        tg.run(lambda comm: None, tasks=1, random_streams=1)

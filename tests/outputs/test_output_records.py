@@ -66,5 +66,5 @@ def test_outputs_is_a_switch_or_paths(tmp_path):
     assert (option(), option(outputs=False), option({"TASKGRAPH_OUTPUTS": "off"})) == (True, False, False)
     assert option({"TASKGRAPH_OUTPUTS": "a:b c"}) == ("a", "b c")
     assert option(outputs=[tmp_path]) == option(outputs=tmp_path) == (str(tmp_path),)
-    with pytest.raises(UsageError, match=r"outputs=\(3,\) is neither False nor a list of paths"):
+    with pytest.raises(UsageError, match=r"outputs=\(3,\) is not False or a list of paths"):
         option(outputs=[3])

@@ -88,17 +88,9 @@ def test_what_would_be_lost_is_refused_by_name(program, message):
         tg.run(program, tasks=2, progress="off", rehearse=1)
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"epochs": 10}, "a loop program has steps"),
-        ({"protect_every": 2}, "itself decides when its state is copied"),
-        ({"num_tasks": 8}, "calls this option tasks"),
-    ],
-)
-def test_options_of_graph_programs_are_refused(options, message):
-    with pytest.raises(tg.UsageError, match=message):
-        tg.run(sums, **options)
+def test_the_number_of_tasks_is_called_tasks():
+    with pytest.raises(tg.UsageError, match="calls this option tasks"):
+        tg.run(sums, num_tasks=8)
 
 
 def test_a_lambda_needs_no_name():
