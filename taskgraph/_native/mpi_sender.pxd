@@ -3,6 +3,7 @@
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from numpy cimport ndarray
 
+from taskgraph._native.backlog cimport Backlog
 from taskgraph._native.channel cimport EpochRunner, Pump
 from taskgraph._native.message cimport Header, Kind
 from taskgraph._native.mpih cimport MPI_Comm
@@ -35,6 +36,8 @@ cdef class MpiSender(Pump):
     cdef int rank, ranks
     cdef bint shares_core       # this rank shares its core with others
     cdef Sends sends
+    cdef int64_t window         # further messages to a rank are deferred while this many are unconfirmed
+    cdef Backlog backlog
     cdef char* scratch          # buffer for the next message
     cdef bint may_hold          # the message that is being sent may wait for others
     cdef bint is_early          # it belongs to a later epoch
@@ -57,6 +60,7 @@ cdef class MpiSender(Pump):
     cdef int hold(self, int peer, size_t nbytes) except -1
     cdef int send_batch(self, int peer) except -1
     cdef int flush(self) except -1
+    cdef bint must_defer(self, int peer) noexcept
     cdef int send_eager(self, int peer, char** buffer, size_t nbytes, int tag) except -1
     cdef int send_payload(self, int peer, char* memory, size_t nbytes, object owner, bint awaited) except -1
     cdef int send_piece(self, int peer, char* memory, int nbytes, object owner, bint awaited) except -1

@@ -7,7 +7,7 @@ https://github.com/open-mpi/ompi/blob/v5.0.10/opal/mca/btl/sm/btl_sm_component.c
 
 A longer payload is copied and sent piece by piece: the receiver gets one piece while the next one is copied. Short
 values for one rank may share a message (`Peer.send_soon`), and a long copy of a snapshot may travel in pieces that
-other messages pass (`streams`).
+other messages pass (`streams`). Messages beyond the window of their receiver join the `backlog`.
 
 Nothing here waits or receives. The subclass in `mpi_transport` does that, and its rules apply here too.
 """
@@ -62,6 +62,7 @@ cdef class MpiSender(Pump):
         self.sends = Sends()
         self.scratch = self.sends.eager_buffer()
         self.streams = Streams()
+        self.backlog = Backlog()
         self.holding = []
         self.flushes = 1    # `Traffic.flushes` starts at 0, so no rank seems to have had a value since the last flush
 
@@ -75,6 +76,7 @@ cdef class MpiSender(Pump):
             raise MemoryError
         self.ranks = ranks
         self.streams.comm, self.streams.tag = self.comm, PIECE
+        self.backlog.comm = self.comm
         self.epoch, self.codec, self.shares_core = epoch, codec, shares_core
 
     def __dealloc__(self):
@@ -320,13 +322,23 @@ cdef class MpiSender(Pump):
             self.holding.clear()
         return 0
 
+    cdef bint must_defer(self, int peer) noexcept:
+        """Return True if the message that was just counted as sent has to join the backlog (rule 6)."""
+        if <int64_t>(self.traffic[peer].sent - self.traffic[peer].confirmed) > self.window:
+            return True
+        return self.backlog.first != NULL and self.backlog.has_unsent(peer)
+
     cdef int send_eager(self, int peer, char** buffer, size_t nbytes, int tag) except -1:
         """Send an eager buffer. If MPI still needs it, keep it with the request and put a new one in its place."""
+        cdef bytes copy
         cdef MPI_Request request
         cdef int done = 0, code = MPI_SUCCESS
         if self.traffic[peer].is_gone:
             return 0
         self.traffic[peer].sent += 1
+        if self.must_defer(peer):
+            copy = buffer[0][:nbytes]
+            return self.backlog.add(peer, <char*>copy, <int>nbytes, tag, copy, False)
         if not self.check_mpi(MPI_Isend(buffer[0], <int>nbytes, MPI_BYTE, peer, tag, self.comm, &request), peer):
             return 0
 
@@ -360,6 +372,8 @@ cdef class MpiSender(Pump):
         if self.traffic[peer].is_gone:
             return 0
         self.traffic[peer].sent += 1
+        if self.must_defer(peer):
+            return self.backlog.add(peer, memory, nbytes, PAYLOAD, owner, awaited)
         if not self.check_mpi(MPI_Isend(memory, nbytes, MPI_BYTE, peer, PAYLOAD, self.comm, &request), peer):
             return 0
         if nbytes <= EAGER_BYTES and not self.shares_core:

@@ -19,11 +19,13 @@ millisecond. So a rank that has work polls only from time to time.
 Rule 5: only one thread at a time may use an `MpiTransport`.
 Rule 6: a rank has few messages on the way to another one. Open MPI stores messages for a rank of the same machine in
 fragments, 512 for each sender. Those for a rank that dies never come back, and without free ones the sender can send to
-nobody. So the receiver reports how many messages it has received, and a sender that is too far ahead waits.
+nobody. So the receiver reports how many MPI messages it has received, and those beyond a *window* join the `backlog`,
+whatever they belong to. To bound its memory, a sender that is so far ahead also waits before its next value.
 """
 
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.ref cimport Py_DECREF
+from libc.limits cimport INT_MAX
 from libc.stdint cimport int64_t, uint32_t, uint64_t, uintptr_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcpy
@@ -85,6 +87,7 @@ cdef enum Outcome:          # result of a wait, unless it is the index of a comp
     FAILED_SEND = -6
     STRANGER = -7               # a message of a rank without an open receive
     STREAM_DONE = -8
+    BACKLOG_MOVED = -9
 
 
 cdef class Peer(Port):
@@ -112,8 +115,8 @@ cdef class Peer(Port):
 
     cdef int send_early(self, uint64_t channel, uint64_t epoch, object value, bint may_hold) except -1:
         # The receiver of a value with a delay may not open its receive before the epoch in which the value is due, and
-        # it may need this rank to get there. Waiting for its receipt would then be a deadlock. So flow control only
-        # applies once a first receipt has shown that it listens.
+        # it may need this rank to get there. Waiting for its receipt would then be a deadlock. So its values join
+        # the backlog until a first receipt has shown that it listens.
         cdef bint listens = self.transport.traffic[self.rank].confirmed > 0
         if listens and self.transport.on_the_way(self.rank) >= self.transport.window:
             self.transport.wait_for_receipt(self.rank)
@@ -148,12 +151,13 @@ cdef class MpiTransport(MpiSender):
         seconds it sleeps between polls. If `spin_s` is zero, ranks share cores.
     idle_s : float
         `on_idle` is called when a wait has lasted for `idle_s` seconds.
+    allows_thread : bool
+        Whether a second thread may call MPI while this one does not.
     """
     cdef object handlers
     cdef public object urgent   # topics of control messages that are delivered in every generation
     cdef Committer committer    # gets control messages and copies first; may be None
     cdef dict peers
-    cdef int64_t window         # a sender waits while this many of its messages to a rank are unconfirmed
     cdef int64_t lost           # messages that were on the way to ranks that have died
     cdef Progress progress
     cdef int64_t storing_ns     # time spent on copies that other ranks have sent, apart from that of `streams`
@@ -179,11 +183,11 @@ cdef class MpiTransport(MpiSender):
         self.closed = -1
 
     def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
-                 double spin_s, double doze_s, double idle_s=0.02):
+                 double spin_s, double doze_s, double idle_s=0.02, bint allows_thread=True):
         self.spin_ns = <int64_t>(spin_s * 1e9)
         MpiSender.__init__(self, comm, epoch, codec, self.spin_ns == 0)
-        self.window = FRAGMENTS // 4
-        self.progress = Progress(self.sends, self.receives, self.streams)
+        self.size_window()
+        self.progress = Progress(self.sends, self.receives, self.streams, self.backlog, allows_thread)
         self.handlers = handlers
         self.word_view = word
         self.word = &word[0]
@@ -293,7 +297,7 @@ cdef class MpiTransport(MpiSender):
         return self.progress.leave() if self.has_transfers() else 0
 
     cdef inline bint has_transfers(self) noexcept:
-        return self.sends.owned or self.receives.payloads or self.streams.first != NULL
+        return self.sends.owned or self.receives.payloads or self.streams.first != NULL or self.backlog.first != NULL
 
     cdef void enter(self) noexcept:
         self.progress.enter()
@@ -325,6 +329,25 @@ cdef class MpiTransport(MpiSender):
         """Return how many messages to a rank it has not reported as received."""
         return self.traffic[peer].sent - self.traffic[peer].confirmed
 
+    cdef void size_window(self) noexcept:
+        """Give each rank a share of the fragments that dead ranks have left."""
+        # The window has to stay above `RECEIPTS`, or a sender would wait for a receipt that is not due yet.
+        self.window = max((FRAGMENTS - self.lost) // 4, <int64_t>(2 * RECEIPTS))
+        self.backlog.most_open = <int>(self.window // 2)
+
+    cdef inline bint advance_backlog(self) noexcept nogil:
+        """Return True if `handle_backlog` has work."""
+        if self.backlog.first == NULL:
+            return False
+        self.backlog.advance()
+        return self.backlog.done != NULL or self.backlog.code != MPI_SUCCESS
+
+    cdef int handle_backlog(self) except -1:
+        """Handle the deferred messages that have arrived or failed. Return 1, as for a message."""
+        self.backlog.collect()
+        self.check_mpi(self.backlog.code, self.backlog.failed_peer)
+        return 1
+
     cdef int wait_for_receipt(self, int peer) except -1:
         """Wait until fewer messages are on the way to a rank. Messages are received during the wait."""
         cdef int64_t start = now_ns(), working = self.epoch.mark.working
@@ -336,14 +359,15 @@ cdef class MpiTransport(MpiSender):
 
         # Keep receiving: two ranks that have filled each other's window would otherwise both wait forever.
         while self.on_the_way(peer) >= self.window and not self.traffic[peer].is_gone:
-            self.step(False, start)
+            if self.step(False, start):
+                start = now_ns()
         self.epoch.mark.working = working
         return 0
 
     cdef int send_receipt(self, int peer) except -1:
         """Report how many messages of a rank have been received.
 
-        A receipt is a control message, and those never wait for the window. So it gets through when the window is full.
+        It gets through when the window is full, because the backlog moves without receipts.
         """
         self.traffic[peer].reported = self.traffic[peer].received
         return self.send_control(peer, RECEIPT, self.traffic[peer].received, b"")
@@ -357,9 +381,9 @@ cdef class MpiTransport(MpiSender):
         self.flush()
         if self.sends.owned:
             self.reap()
-        if self.sends.awaited:
+        if self.sends.awaited or self.backlog.awaited:
             start = now_ns()
-            while self.sends.awaited:
+            while self.sends.awaited or self.backlog.awaited:
                 if self.step(True, start):
                     start = now_ns()
         self.epoch.give_back()
@@ -406,6 +430,8 @@ cdef class MpiTransport(MpiSender):
             self.streams.advance()
             if self.streams.done:
                 return self.handle_stream()
+        if self.advance_backlog():
+            return self.handle_backlog()
         code = self.poll_receives(&index, &status)
         if code != MPI_SUCCESS:
             self.failed(code, index)
@@ -464,6 +490,8 @@ cdef class MpiTransport(MpiSender):
             raise EpochAborted
         if outcome == STREAM_DONE:
             return self.handle_stream()
+        if outcome == BACKLOG_MOVED:
+            return self.handle_backlog()
         if outcome == STRANGER:
             self.peer(index)
             return 0
@@ -520,6 +548,8 @@ cdef class MpiTransport(MpiSender):
                     start, waited = now_ns(), 0
                 if self.streams.done:
                     return STREAM_DONE
+            if self.advance_backlog():
+                return BACKLOG_MOVED
 
             # Nothing has happened, so back off in three stages: spin, then yield the core, then sleep. A nap lasts 1/64
             # of the time waited so far, which keeps the added latency a small part of the wait.
@@ -571,6 +601,7 @@ cdef class MpiTransport(MpiSender):
         """Change to a later generation. Messages of older ones are no longer delivered, and their sends not awaited."""
         self.generation = generation
         self.sends.await_none()
+        self.backlog.await_none()
         self.streams.forget_times()
 
         # The rest of a half-received control message will be dropped as old, and its first parts must not be joined to
@@ -865,17 +896,23 @@ cdef class MpiTransport(MpiSender):
 
     # ---- the end ----
 
+    def release_backlog(self):
+        """Hand all deferred messages to MPI, because the job has finished and nothing will advance them any more."""
+        self.backlog.most_open = INT_MAX
+        self.backlog.advance()
+
     def close(self):
         """Cancel all open receives and remove completed sends. Return the number of incomplete sends."""
         # The progress thread reads the arrays of requests, so it has to end before they change.
         self.progress.close()
         self.reap()
+        self.backlog.advance()
         self.receives.withdraw()
         self.closed = -1
         self.peers.clear()
         self.copies.clear()
         self.mail.clear()
-        return self.sends.count + self.streams.abandon(-1)
+        return self.sends.count + self.streams.abandon(-1) + self.backlog.abandon(-1)
 
     cdef int remove_peer(self, int peer) except -1:
         """Remove the receives from a peer that has died. Their memory is not freed, because MPI may still use it."""
@@ -885,11 +922,11 @@ cdef class MpiTransport(MpiSender):
         self.traffic[peer].is_gone = True
 
         # The fragments of unconfirmed messages may be lost for good (rule 6), so the window shrinks with what is left.
-        # It has to stay above `RECEIPTS`, or a sender would wait for a receipt that is not due yet.
-        self.lost += self.on_the_way(peer)
-        self.window = max((FRAGMENTS - self.lost) // 4, <int64_t>(2 * RECEIPTS))
+        self.lost += min(self.on_the_way(peer), self.window + self.backlog.most_open)
+        self.size_window()
 
         self.sends.abandon(peer)
+        self.backlog.abandon(peer)
         self.streams.abandon(peer)
         self.forget_stranger(peer)
 

@@ -16,7 +16,7 @@ cdef extern from "mpi.h" nogil:
         int MPI_ERROR
     MPI_Datatype MPI_BYTE
     MPI_Request MPI_REQUEST_NULL
-    int MPI_SUCCESS, MPI_UNDEFINED, MPI_MAX_ERROR_STRING, MPI_THREAD_SERIALIZED
+    int MPI_SUCCESS, MPI_UNDEFINED, MPI_MAX_ERROR_STRING
     MPI_Status* MPI_STATUS_IGNORE
     int MPI_Isend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                   MPI_Request* request)
@@ -29,7 +29,6 @@ cdef extern from "mpi.h" nogil:
     int MPI_Testany(int count, MPI_Request* requests, int* index, int* flag, MPI_Status* status)
     int MPI_Wait(MPI_Request* request, MPI_Status* status)
     int MPI_Request_get_status(MPI_Request request, int* flag, MPI_Status* status)
-    int MPI_Query_thread(int* level)
     int MPI_Cancel(MPI_Request* request)
     int MPI_Request_free(MPI_Request* request)
     int MPI_Comm_rank(MPI_Comm comm, int* rank)

@@ -2,6 +2,7 @@
 
 from libc.stdint cimport int64_t
 
+from taskgraph._native.backlog cimport Backlog
 from taskgraph._native.requests cimport Receives, Sends
 from taskgraph._native.streams cimport Streams
 
@@ -9,6 +10,7 @@ cdef class Progress:
     cdef Sends sends
     cdef Receives receives
     cdef Streams streams
+    cdef Backlog backlog
     cdef int state              # who may call MPI
     cdef int64_t leaves         # how often the main thread has left MPI to the other one
     cdef bint is_away           # the main thread's own note that it has

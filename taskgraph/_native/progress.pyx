@@ -5,15 +5,14 @@ long computation would arrive after it. A thread without the GIL therefore polls
 main thread is in a processor that has lasted for a millisecond. Shorter ones pay for two atomic operations.
 
 Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances
-the `Streams`. Of other requests it only asks for the state: it completes none, and changes nothing of the transport.
+the `Streams` and the `Backlog`. Of other requests it only asks for the state: it completes none, and changes nothing of
+the transport. Some networks allow no second thread at all (`taskgraph.system.mpi_threads`).
 """
 
 cimport cython
 from posix.time cimport nanosleep, timespec
 
-from taskgraph._native.mpih cimport (
-    MPI_STATUS_IGNORE, MPI_THREAD_SERIALIZED, MPI_Query_thread, MPI_Request, MPI_Request_get_status,
-)
+from taskgraph._native.mpih cimport MPI_STATUS_IGNORE, MPI_Request, MPI_Request_get_status
 
 import threading
 
@@ -49,11 +48,10 @@ cdef enum:
 cdef class Progress:
     """Polls the requests of a transport. Its thread starts when a processor first leaves a large value behind."""
 
-    def __init__(self, Sends sends not None, Receives receives not None, Streams streams not None):
-        cdef int level = 0
-        MPI_Query_thread(&level)
-        self.sends, self.receives, self.streams = sends, receives, streams
-        self.is_possible = level >= MPI_THREAD_SERIALIZED
+    def __init__(self, Sends sends not None, Receives receives not None, Streams streams not None,
+                 Backlog backlog not None, bint is_possible):
+        self.sends, self.receives, self.streams, self.backlog = sends, receives, streams, backlog
+        self.is_possible = is_possible
 
     cdef int leave(self) except -1:
         """Leave MPI to the thread, until `enter`."""
@@ -92,9 +90,9 @@ cdef class Progress:
             if leaves != seen:
                 seen, quiet, polls, nap.tv_nsec = leaves, 0, 0, LOOK_NS
             elif leaves != done and exchange(&self.state, NOBODY, POLLER):
-                if self.streams.advance():
+                if self.streams.advance() | self.backlog.advance():
                     polls = 0
-                if not self.streams.are_open() and self.poll():
+                if not (self.streams.are_open() or self.backlog.are_open()) and self.poll():
                     done = leaves
                 else:
                     quiet, polls = 0, polls + 1

@@ -78,6 +78,9 @@ class Transport(Protocol):
     def finish_sends(self) -> None:
         """Wait until all arrays that were lent in this epoch have been sent. Raises EpochAborted."""
 
+    def release_backlog(self) -> None:
+        """Send what flow control has deferred, because the job has finished."""
+
     def finish_copies(self) -> None:
         """Wait until the copies that travel in pieces have been received. Raises EpochAborted."""
 

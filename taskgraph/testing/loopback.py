@@ -90,6 +90,9 @@ class LoopbackTransport(Pump):
         """Return the arrays that were put with ``copy=False``. Every send was complete when it was made."""
         self._runner.give_back()
 
+    def release_backlog(self) -> None:
+        """Do nothing: no message is deferred."""
+
     def finish_copies(self) -> None:
         """Do nothing. All ranks share one host, so there are no copies."""
 

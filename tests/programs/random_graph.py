@@ -4,6 +4,7 @@ The graph changes every few epochs, and the job ends after a number of epochs, o
 
     mpirun -n 4 python tests/programs/random_graph.py --seeds 1 2 3 --lookaheads 0 1 8
     taskgraph chaos -- mpirun -n 4 python tests/programs/random_graph.py --end one --lookaheads 8 --epochs 300
+    taskgraph chaos -- mpirun -n 4 python tests/programs/random_graph.py --floods --epochs 20
 """
 
 import argparse
@@ -24,6 +25,7 @@ KINDS = ("channel",) * 8 + ("allreduce", "reduce", "broadcast", "allgather", "re
 DELAYS = (0, 0, 1, 2, 5)
 ENDS = ("epochs", "one", "all", "several")
 STATUS = 0
+LAYERS, BURST, FLOOD_SIZE = 200, 150, 2000  # either flood has more MPI messages than Open MPI has fragments
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--seeds", type=int, nargs="+", default=[0])
@@ -33,6 +35,7 @@ parser.add_argument("--end", choices=ENDS, help="who calls shutdown; by default 
 parser.add_argument("--sleep", type=float, default=0.003, help="seconds that a late task sleeps")
 parser.add_argument("--slow-tasks", type=int, nargs="+", default=[], help="always late, so that balance moves tasks")
 parser.add_argument("--stop-at", type=int, help="task 0 sends itself SIGUSR1 in this epoch")
+parser.add_argument("--floods", action="store_true", help="add values of many arrays, and bursts of delayed values")
 args = parser.parse_args()
 
 
@@ -43,6 +46,7 @@ class Link(NamedTuple):
     tag: int
     delay: int
     tasks: tuple[int, ...]
+    layers: int = 0
 
     @property
     def senders(self):
@@ -60,6 +64,8 @@ class Link(NamedTuple):
         return getattr(ctx, self.kind)(self.tag, among=self.tasks, delay=self.delay, **root)
 
     def sent(self, sender, x):
+        if self.layers:
+            return {layer: x + layer for layer in range(self.layers)}
         if self.kind == "exchange":
             return {task: x + task for task in self.tasks if (x[0] + task) % 2}
         return np.stack([x + task for task in self.tasks]) if "scatter" in self.kind else x + sender
@@ -69,6 +75,8 @@ class Link(NamedTuple):
         values = {sender: self.sent(sender, states[sender]) for sender in self.senders}
         if self.kind == "exchange":
             return {sender: value[receiver] for sender, value in values.items() if receiver in value}
+        if self.layers:
+            return values[self.tasks[0]]
         if self.kind == "allgather":
             return list(values.values())
         total = sum(values.values())
@@ -79,7 +87,7 @@ class Graph:
     def __init__(self, seed):
         rng = random.Random(seed)
         self.seed, self.tasks, self.period = seed, rng.randint(3, 7), rng.choice([1, 7, 1000])
-        self.size = rng.choice([3, 3, 40_000])
+        self.size = FLOOD_SIZE if args.floods else rng.choice([3, 3, 40_000])
         self.end = args.end or ENDS[seed % len(ENDS)]
         self.epochs = args.epochs - rng.randrange(8)
         self.ender = rng.randrange(self.tasks)
@@ -92,6 +100,10 @@ class Graph:
             kind = rng.choice(KINDS)
             tasks = rng.sample(range(self.tasks), 2 if kind == "channel" else rng.randint(2, self.tasks))
             links.append(Link(kind, tag, rng.choice(DELAYS), tuple(tasks if kind == "channel" else sorted(tasks))))
+        if args.floods:
+            source, destination, partner = rng.sample(range(self.tasks), 3)
+            links.append(Link("channel", len(links), rng.choice(DELAYS), (source, destination), LAYERS))
+            links += [Link("channel", len(links) + number, 2, (destination, partner)) for number in range(BURST)]
         return links
 
     def sent_in(self, epoch):

@@ -104,6 +104,8 @@ class ResultExchange:
         while self._transport is not None and self._transport.is_receiving and not self.has_enough:
             self._transport.pump()
         self.pass_on()
+        if self._transport is not None:
+            self._transport.release_backlog()
 
     def _knows(self, tasks: Iterable[TaskId]) -> bool:
         return all(task in self.known for task in tasks)
