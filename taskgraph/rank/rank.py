@@ -68,7 +68,7 @@ from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import hidden_from_children, launchers, survives, warn_of_lost_daemons, warn_of_mortality
-from taskgraph.system.mpi import open_communicator, open_transport
+from taskgraph.system.mpi import open_communicator, open_transport, require_threads
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.system.processes import Process, alive
@@ -119,10 +119,11 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             _wait_for_launcher()
         return exit_without_mpi(refusal.status)
 
+    needs_threads = not (definition.needs.calls_engine or definition.needs.composes_graphs)  # the tasks of tg.run
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
-            communicator = open_communicator(is_first=job == 0)
+            communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)
         note_job()
         waiting.append(communicator)
 
@@ -133,7 +134,9 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs, obstacle)
                 if definition.config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
                     warn_of_lost_daemons(communicator.size, site.machine_count, os.environ, sys.orig_argv)
-                _warn_of_slow_network(site)
+                _warn_of_slow_network(site, needs_threads=needs_threads)
+            if needs_threads and communicator.size > 1:
+                together(communicator, require_threads)
 
             definition.agree(communicator)
             directory, inherited = prepare_host(communicator, definition.config, site)
@@ -182,10 +185,10 @@ def _refusal_of_transport() -> Ending | None:
     return None if setting is None else Ending(status=1, message=why)
 
 
-def _warn_of_slow_network(site: Site) -> None:
+def _warn_of_slow_network(site: Site, *, needs_threads: bool) -> None:
     """Warn if ULFM costs a fast network. Under ``taskgraph run`` the user has asked for that."""
     is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
-    if is_unasked and (device := lost_to_ulfm(fast_devices(), None)) is not None:
+    if is_unasked and (device := lost_to_ulfm(fast_devices(), None, needs_threads=needs_threads)) is not None:
         log.warning(
             "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
             "the job if a rank dies",

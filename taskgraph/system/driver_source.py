@@ -34,6 +34,11 @@ def shows_tasks(program: Sequence[str]) -> bool:
     return bool(used & {"run", "Job"}) and not used & _OF_STEPS
 
 
+def shows_run(program: Sequence[str]) -> bool:
+    """Return whether a command is a Python program that uses `taskgraph.run`."""
+    return "run" in _used_by(program)
+
+
 def shows_option(program: Sequence[str], option: str) -> bool:
     """Return whether the source of a command gives an option to any call, or names its variable."""
     nodes = (node for nodes in source_of(program).values() for node in nodes)

@@ -20,7 +20,9 @@ from typing import TYPE_CHECKING, cast
 from taskgraph.config import Waiting
 from taskgraph.errors import UsageError
 from taskgraph.system.launcher import survives
-from taskgraph.system.mpi_version import check
+from taskgraph.system.mpi_threads import UcxUse, without_uct
+from taskgraph.system.mpi_version import built_with, check, loaded
+from taskgraph.system.network import fast_devices
 from taskgraph.system.processes import has_other_users
 
 if TYPE_CHECKING:  # the supervisor uses this module too, and these would import MPI and NumPy there
@@ -31,6 +33,7 @@ if TYPE_CHECKING:  # the supervisor uses this module too, and these would import
     from taskgraph.tasks.codec import Codec
 
 _VARIABLE = "OMPI_MCA_btl"
+_FRAGMENTS = "OMPI_MCA_btl_sm_free_list_max"
 _WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them
 _SEGMENT_BYTES = 32 << 20  # Open MPI makes two such files for each rank; if they do not fit, it needs TCP
 _SETTING = re.compile(r"^\s*btl\s*=", re.MULTILINE)
@@ -99,13 +102,15 @@ DOZE_S = 4e-3
 """The time in seconds after which a wait sleeps between polls: for 1/64 of the time waited so far, at most 1 ms."""
 
 
-def open_communicator(*, is_first: bool = True) -> Intracomm:
+def open_communicator(*, is_first: bool = True, needs_threads: bool = False) -> Intracomm:
     """Start MPI unless it is running, and return a communicator that only the job uses.
 
     Parameters
     ----------
     is_first
         Whether this is the first job of the process. Later ones run on the ranks that have survived the first.
+    needs_threads
+        Whether several threads will take turns to call MPI.
 
     Raises
     ------
@@ -116,10 +121,8 @@ def open_communicator(*, is_first: bool = True) -> Intracomm:
     """
     without_tcp = exclude_unused_components(os.environ, Path.home())
     too_late = without_tcp and _has_started()
-    if "mpi4py.MPI" not in sys.modules:
-        import mpi4py
-
-        mpi4py.rc.thread_level = "serialized"  # each task of a loop program has a thread; one at a time calls MPI
+    if not _has_started():
+        _configure(needs_threads=needs_threads)
     check()  # this imports mpi4py.MPI
     from mpi4py import MPI
 
@@ -134,6 +137,36 @@ def open_communicator(*, is_first: bool = True) -> Intracomm:
             "machine: start the job with 'taskgraph run' or 'mpirun --mca btl ^tcp', or import mpi4py.MPI after start()"
         )
     return communicator
+
+
+def _configure(*, needs_threads: bool) -> None:
+    """Choose the settings that MPI reads when it starts."""
+    import mpi4py
+
+    use = UcxUse.of(fast_devices(), os.environ) if needs_threads else UcxUse()
+    if use.btl:
+        os.environ[_VARIABLE] = without_uct(os.environ.get(_VARIABLE, ""))
+    needs_multiple = use.pml and use.obstacle(built_with(), is_multiple=False) is not None
+    mpi4py.rc.thread_level = "multiple" if needs_multiple else "serialized"
+
+    # Each rank that dies keeps up to 192 of its senders' fragments, so Open MPI's 512 would last for only a few deaths.
+    if _FRAGMENTS not in os.environ:
+        os.putenv(_FRAGMENTS, "2048")
+
+
+def _thread_obstacle() -> str | None:
+    """Return why the network of the running MPI is not safe for a second thread, or None."""
+    from mpi4py import MPI
+
+    use = UcxUse.of(fast_devices(), os.environ)
+    obstacle = use.obstacle(loaded(), is_multiple=MPI.Query_thread() == MPI.THREAD_MULTIPLE)
+    return obstacle if obstacle and b"/libuct" in Path("/proc/self/maps").read_bytes() else None
+
+
+def require_threads() -> None:
+    """Raise UsageError if the network of the running MPI may corrupt the messages of a second thread."""
+    if (obstacle := _thread_obstacle()) is not None:
+        raise UsageError(f"the tasks of tg.run call MPI from their own threads, and {obstacle}")
 
 
 def _has_started() -> bool:
@@ -164,4 +197,6 @@ def open_transport(
     from taskgraph._native.mpi_transport import MpiTransport
 
     spins = waiting == "spin" or (waiting == "auto" and ranks_here <= (os.cpu_count() or 1))
-    return MpiTransport(MPI._addressof(communicator), word, runner, codec, handlers, SPIN_S if spins else 0.0, DOZE_S)
+    address, spin_s = MPI._addressof(communicator), SPIN_S if spins else 0.0
+    allows_thread = MPI.Query_thread() >= MPI.THREAD_SERIALIZED and _thread_obstacle() is None
+    return MpiTransport(address, word, runner, codec, handlers, spin_s, DOZE_S, allows_thread=allows_thread)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 _KINDS = {"hfi": "Omni-Path", "efa": "EFA", "rdmap": "EFA"}
 _IN_SOFTWARE = ("rxe", "siw")
-_OF_UCT = {"mlx5_0", "mlx4_0"}
+OF_UCT = {"mlx5_0", "mlx4_0"}
 """The default of ``btl_uct_memory_domains``."""
 
 
@@ -43,9 +43,14 @@ def _with_verbs(classes: Path) -> Iterator[Device]:
                 yield Device(name, next((kind for start, kind in _KINDS.items() if name.startswith(start)), plain))
 
 
-def lost_to_ulfm(devices: Sequence[Device], mpirun: str | None) -> Device | None:
-    """Return the device that a job under ULFM would give up for TCP, or None. `mpirun` is the path of the launcher."""
-    if not devices or (_OF_UCT.intersection(device.name for device in devices) and _has_uct(mpirun)):
+def lost_to_ulfm(devices: Sequence[Device], mpirun: str | None, *, needs_threads: bool = False) -> Device | None:
+    """Return the device that a job under ULFM would give up for TCP, or None.
+
+    `mpirun` is the path of the launcher. A job that calls MPI from several threads cannot use ``btl/uct``.
+    """
+    if not devices or (
+        not needs_threads and OF_UCT.intersection(device.name for device in devices) and _has_uct(mpirun)
+    ):
         return None
     return devices[0]
 

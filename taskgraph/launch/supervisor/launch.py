@@ -21,7 +21,7 @@ from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.system import slurm
 from taskgraph.system.cores import count_cores
-from taskgraph.system.driver_source import shows_steps
+from taskgraph.system.driver_source import shows_run, shows_steps
 from taskgraph.system.mpi_version import built_with
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 
@@ -276,7 +276,7 @@ class Launch:
                 raise UsageError(f"--ulfm does not work with {setting}: leave out one of them")
             return f"ULFM does not work with {setting}"
         if self.ulfm is None and len(self.first.slots) > 1 and "--with-ft" not in self.options:
-            device = lost_to_ulfm(fast_devices(), self.launcher.path)
+            device = lost_to_ulfm(fast_devices(), self.launcher.path, needs_threads=shows_run(self.program))
             return "" if device is None else f"with --ulfm messages would take TCP in place of {device}"
         return ""
 
