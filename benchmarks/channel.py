@@ -7,6 +7,9 @@ back and forth with Send/Recv of mpi4py, and with MPI_Send/MPI_Recv in a C loop,
 alternate, so that a change in the machine's speed affects all of them. The clock starts once both ranks are ready:
 after the first round trip for the channels, after a barrier for the others. The times are medians over the rounds, and
 each ratio is the median of the ratios of the rounds.
+
+Python's call overhead dominates small values, as in mpi4py. From 4 to 16 KiB a channel beats C, because it sends chunks
+that need no handshake. Above that, the copy in `put` adds time.
 """
 
 import argparse

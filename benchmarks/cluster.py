@@ -12,6 +12,10 @@ exchange    CPU time in one process: an exchange in which no task sends anything
 link        Two ranks share the loopback device of a network namespace, limited to 100 Mb/s for each. Needs root.
 state       The counts of `cluster_state.py`.
 model       `cluster_model.py` replays the plans for 1,024 ranks. This is a model, and no measurement.
+
+The lookahead is 16 for the latencies and 32 for the stragglers. A thousand small channels to one rank share one
+message, so they cost little more than a halo exchange. On the link, copies for backups give way to values, and their
+time on the network counts toward the cost of a snapshot.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
 Each job loses one rank in the middle of an epoch, by SIGKILL, `os._exit(3)`, a segmentation fault or SIGSTOP. The time
 runs from the loss until the last survivor knows of it. In one more job a rank holds the GIL for a long time in a C
 function. The other ranks must not declare it dead.
+
+The manual has the medians of 10 jobs of four ranks.
 """
 
 import argparse

@@ -5,6 +5,8 @@
 There are four tasks on four ranks. Blocks of epochs with taskgraph and blocks by hand alternate within one run. There
 are four cases: processors that only pass values on, processors that compute for 1 ms, and processors that compute for
 1 ms and 10 ms while each task protects 64 KiB of state. A part of this state changes, and it is copied to another host.
+
+Most of an empty epoch's overhead is its closing barrier on shared cores. The manual has the range of several runs.
 """
 
 import argparse

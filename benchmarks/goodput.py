@@ -6,6 +6,9 @@ A step computes on 8 MB of state for 20 ms of processor time, so that the drift 
 then sums over the ranks. The job has as many steps as fit into SECONDS (240). Times count from its first step to its
 last. The time without failures is that of plain mpi4py, measured over an eighth of the steps. The ranks are killed in
 turn, from outside, first after 20 s. The programs with restart code of their own write a checkpoint every 5 s.
+
+Apart from snapshots, the overhead comes from taskgraph's other processes and threads, if they have no core of their
+own. On two cores `tg.run` gains nothing over `tg.steps`, because its replacement ranks start on the survivor's core.
 """
 
 import itertools

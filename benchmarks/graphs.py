@@ -5,6 +5,18 @@
 Keys choose the rows that begin so. Each row alternates three times between mpi4py and a job with default options. A
 time is the mean over all steps but the first quarter, so that it includes the snapshots; the ratio is the median of
 the three. The rows whose work is sleep run in a second launch, over TCP on the loopback, as between hosts.
+
+The manual has the medians of nine runs for the rows of `epoch`, and of three for the others. Where the time goes:
+
+- Small messages: the Python calls that compose and run each processor, and the commit. With a lookahead, one commit
+  covers many epochs, and snapshots are less frequent.
+- Many tasks: the interpreter and NumPy. Each task calls `set_epoch` and two processors, which the handwritten loop
+  avoids. The compiled engine takes under a fifth of the time.
+- An all-reduce of two tasks: one copy between processes, one addition, and the commit. Splitting the addition would
+  need a second copy, which does not pay on one host. The baseline is `Allreduce`'s best case, and varies twofold.
+- With 16 tasks both sides are memory-bound. The fixed tree needs three arrays for partial sums, and the loop one.
+- The weights are sent to the other rank once. The remaining time goes into composing 32 tasks.
+- The table: the copy in `put`, and the wait for the commit.
 """
 
 import json

@@ -4,6 +4,8 @@
 
 There are two ranks on two hosts (directories of one machine), each with a task that the other one backs up. Each epoch
 sends 8 bytes both ways and takes a snapshot of 64 bytes.
+
+The manual's figures are from `--epochs 800000`, over which shared memory stays constant.
 """
 
 import argparse

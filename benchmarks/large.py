@@ -3,6 +3,21 @@
 python benchmarks/large.py [run] [recovery] [checkpoint] [ranks] [objects] [numpy|torch] [100|1000] [short]
 
 The program is `large_program.py`, with two tasks. `short` runs it for 15 s and not for 60 s. It needs 16 GB of memory.
+
+The state is ten NumPy arrays, or a PyTorch model with AdamW. The baseline is the same program without taskgraph.
+
+- A snapshot pause takes 1.7 copies of the state, plus the time to visit all objects (0.1 s for the large model's 83
+  layers). With PyTorch, Python's garbage collector adds 0.12 s once per run.
+- The steps run the same code on both sides, but their CPU time varies by 10 % or more. All runs set
+  MALLOC_TRIM_THRESHOLD_ and MALLOC_MMAP_THRESHOLD_ so that glibc keeps freed memory; otherwise page faults for the
+  gradients vary twofold.
+- Shared memory is allocated once, at 1.3 s per GiB on the manual's virtual machine. The kernel accounts for 0.14 s of
+  that with huge pages, and 0.45 s without.
+- Restoring is the time from the kill to the next step, minus 50 ms and the setup code. It reads the snapshot twice: to
+  verify it, and to copy it into new pages.
+- `ranks` resumes on two ranks what one, two or four have written. Time runs from the call of `tg.steps` to the next
+  step, and memory is the whole job's peak until then. From one rank's checkpoint, rank 0 reads everything and sends
+  half to rank 1, which waits meanwhile.
 """
 
 import collections

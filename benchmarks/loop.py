@@ -16,6 +16,12 @@ heat        a stencil on a square of each rank, with its state copied to another
 objects     a boundary of a loop whose state is 10,000 small objects, in CPU time, and `pickle.dumps` of these
 grain       the shortest time that a step may compute if half of the time shall be spent on that (in Task Bench: METG)
 watching    a step of 10 us with samples and a record, and in the second column with watch=0; one run after the other
+
+A small value costs an extra 0.15 us to create and queue its array. An array above 16 KiB costs an extra 3 us, because
+its receive is posted only after a header announces it. `Irecv` does not touch the buffer until `Wait`, so that repeated
+steps see the same content; an array that arrives earlier needs a copy. For `heat` the manual has the medians of three
+runs, from one point to 1024 x 1024 per rank. taskgraph takes 5 to 6 % of these short runs, mostly for the first
+snapshots; the rest is noise.
 """
 
 import argparse

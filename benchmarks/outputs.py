@@ -4,6 +4,10 @@ python benchmarks/outputs.py [line] [file] [hdf5] [--seconds 6] [--long 120]
 
 A further, long run gives the largest size of the journal in each third of it. A time of 0 leaves runs out.
 The files go to a directory below the working directory, and hdf5 needs 15 GB there.
+
+The manual has the medians of three pairs on one rank, from `--long 0 --seconds 4`, and the sizes from `--long 120`.
+hdf5 adds 1 MB per step to a file of 2 GB, and its ratio varies by 6 % with the disk. Without checkpoints the journal
+spans eight snapshots, and is trimmed at least every 20 s.
 """
 
 import argparse

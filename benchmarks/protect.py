@@ -6,6 +6,8 @@ There are two ranks; each counts as a host. In an epoch nothing changes, or ever
 state. Each of these jobs runs without a backup and with one on the other host. They alternate with jobs that protect
 nothing. The cost is the time that an epoch takes longer than without protection. For comparison the benchmark also
 times a memcpy, a memcmp and a checksum of the same amount of memory.
+
+Only changed blocks are sent to the backup, whose own copying dominates when everything changes.
 """
 
 import argparse

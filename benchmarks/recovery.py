@@ -7,6 +7,10 @@ ranks loses one. The time runs from the kill until the epoch has been run again 
 ordinary epoch. The benchmark also prints when the last survivor knows of the loss, has the decision, and has restored
 its state. For comparison, other jobs with the same kills revoke and shrink their communicator with ULFM. Both kinds of
 jobs alternate. All times are from the machine's monotonic clock.
+
+With small state, the keeper detects the death within about 1 ms. Three writes to etcd follow (the death, the inventory
+and the decision), and every process handles each. With large state, all ranks copy theirs back, and the death of a
+large process takes longer to detect. Medians vary between runs, so alternate the jobs when you compare two versions.
 """
 
 import argparse

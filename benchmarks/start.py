@@ -6,6 +6,9 @@
 Each relaunch costs this much. It is the time of all processes: the supervisor, mpirun, the ranks, the keeper and etcd.
 Both scripts import NumPy and mpi4py. The jobs alternate, so that a change in the machine's speed affects all of them.
 The times are medians over the rounds, and each ratio is the median of the ratios of the rounds.
+
+The ranks account for 70 %, the keeper and the supervisor for 11 % each, and etcd for 5 %. Unlike plain mpi4py, each
+rank imports taskgraph, gRPC and protobuf, scans its objects for open files and constants, and frees all this at exit.
 """
 
 import argparse

@@ -3,6 +3,17 @@
 python benchmarks/steps.py [loop] [ddp] [epochs] [restart] [watching] [short] [trainer] [lightning]
 
 The last three need transformers, accelerate and lightning, and the last two download distilgpt2.
+
+The manual has the medians of three pairs of runs for `loop`, `ddp` and `restart`, and one pair for the other programs.
+
+- `epochs` kills DDP in the middle of a 20 s epoch; under torchrun it writes a checkpoint in every epoch. Both sides
+  restart PyTorch, which is most of a resume's CPU time. The steps since the last snapshot are then repeated, so the
+  figure depends on the kill's timing.
+- `restart` times a NumPy script from a kill to the next step, against a plain start of mpirun plus 1.5 s.
+- `short` runs 60 epochs of 2 s. Normalizing each run by its time inside steps cancels variations in machine speed. The
+  overhead consists of snapshots, 2 s to find the state at startup, and a barrier at each loop.
+- `trainer` and `lightning` run 250 steps, and are killed halfway to their own first checkpoint at step 500. A run of
+  one minute includes one-time costs, such as allocating shared memory for 330 MB of weights.
 """
 
 import os

@@ -10,6 +10,8 @@ time is measured, which other work on the machine disturbs less.
 
 Before each job the same processors run in a plain loop, without taskgraph. It too slows down once the objects no longer
 fit into a cache.
+
+The manual has the fastest epoch of five runs, and the median ratio.
 """
 
 import argparse
