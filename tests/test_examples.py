@@ -19,6 +19,7 @@ from tests.pages import blocks
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
+RUN = EXAMPLES / "run"
 PROGRAMS = ROOT / "tests" / "programs"
 
 LOOPS = ["als", "digits", "heat", "kmeans", "wordcount"]
@@ -51,13 +52,14 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    others = {"train", "regression", "dropout", "local_sgd", "descent"}
-    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*LOOPS, *GRAPHS, *others}
+    others = {"regression", "dropout", "local_sgd", "descent"}
+    assert {script.stem for script in EXAMPLES.glob("*.py")} == {*GRAPHS, *others}
+    assert {script.stem for script in RUN.glob("*.py")} == {*LOOPS, "train"}
 
 
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_is_no_longer_than_its_twin_in_mpi4py(name):
-    assert lines(EXAMPLES / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")
+    assert lines(RUN / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")
 
 
 @pytest.mark.parametrize("name", GRAPHS_WITH_TWINS)
@@ -75,7 +77,7 @@ def test_a_graph_finds_the_same_as_its_twin_in_mpi4py(name):
 @pytest.mark.soak_except(2)
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_prints_the_same_as_its_twin_in_mpi4py(name):
-    example, twin = EXAMPLES / f"{name}.py", EXAMPLES / "mpi4py" / f"{name}.py"
+    example, twin = RUN / f"{name}.py", EXAMPLES / "mpi4py" / f"{name}.py"
     printed = under_mpirun(example, ranks=3, ulfm=True)
     assert re.fullmatch(rf"{name}: .+\n", printed)
     assert printed == under_mpirun(twin, ranks=2)
@@ -83,19 +85,19 @@ def test_an_example_prints_the_same_as_its_twin_in_mpi4py(name):
 
 @pytest.mark.soak
 def test_the_example_with_pytorch_reaches_the_accuracy_that_it_asserts():
-    assert re.fullmatch(r"train: test accuracy .+\n", under_mpirun(EXAMPLES / "train.py", ranks=2))
+    assert re.fullmatch(r"train: test accuracy .+\n", under_mpirun(RUN / "train.py", ranks=2))
 
 
 @cache
 def in_one(*loops: str) -> str:
-    return in_one_process(PROGRAMS / "examples.py", *(EXAMPLES / f"{name}.py" for name in loops))
+    return in_one_process(PROGRAMS / "examples.py", *(RUN / f"{name}.py" for name in loops))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("loops", [LOOPS, ["train"]], ids=["numpy", "torch"])
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8])
 def test_examples_compute_the_same_bits_on_any_number_of_ranks(loops, ranks):
-    found = under_mpirun(PROGRAMS / "examples.py", *(EXAMPLES / f"{name}.py" for name in loops), ranks=ranks)
+    found = under_mpirun(PROGRAMS / "examples.py", *(RUN / f"{name}.py" for name in loops), ranks=ranks)
     assert len(re.findall(r"^\w+: [0-9a-f]{32}$", found, re.MULTILINE)) == len(loops)
     assert found == in_one(*loops)
 

@@ -21,7 +21,7 @@ EXAMPLES = ROOT / "examples"
 
 def variables_of(name: str) -> dict[str, Any]:
     """Run an example with all its tasks in this process. Return the variables that it ends with."""
-    return runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
+    return runpy.run_path(str(EXAMPLES / "run" / f"{name}.py"), run_name="__main__")
 
 
 def launch(*arguments: object) -> str:

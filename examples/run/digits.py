@@ -1,6 +1,6 @@
 """Classify handwritten digits by logistic regression. Each task has a share of the training images.
 
-mpirun -n 8 python examples/digits.py
+mpirun -n 8 python examples/run/digits.py
 """
 
 import numpy as np

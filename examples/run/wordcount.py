@@ -1,6 +1,6 @@
 """Count the words of Python's reference manual: map, shuffle, reduce. Each task has a share of the pages.
 
-mpirun -n 4 python examples/wordcount.py
+mpirun -n 4 python examples/run/wordcount.py
 """
 
 import re

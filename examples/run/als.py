@@ -2,7 +2,7 @@
 
 The rows are images of handwritten digits. They could be the ratings of users just as well.
 
-mpirun -n 4 python examples/als.py
+mpirun -n 4 python examples/run/als.py
 """
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Find ten clusters among handwritten digits with Lloyd's k-means algorithm. Each task has a share of the images.
 
-mpirun -n 4 python examples/kmeans.py
+mpirun -n 4 python examples/run/kmeans.py
 """
 
 import numpy as np

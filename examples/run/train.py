@@ -1,6 +1,6 @@
 """Train a small network in PyTorch to read handwritten digits. Each task has a share of the training images.
 
-mpirun -n 4 python examples/train.py
+mpirun -n 4 python examples/run/train.py
 """
 
 import torch

@@ -1,6 +1,6 @@
 """Solve the heat equation on the wall of a pipe. Each task has a strip along the pipe.
 
-mpirun -n 4 python examples/heat.py
+mpirun -n 4 python examples/run/heat.py
 """
 
 import numpy as np
