@@ -148,21 +148,28 @@ def test_nothing_is_written_by_a_job_that_never_began_nor_after_the_end(mode, cl
     assert stream.getvalue() == ""
 
 
-def test_a_stream_that_fails_ends_the_progress_and_not_the_job(clock, pipe):
-    source, sink = pipe
-    source.close()
-    progress = Progress("bar", stream=sink, clock=clock)
+def errors_of_a_bar(stream, clock, caplog):
+    """Draw a bar three times and close it. Return the errors that it has met."""
+    caplog.set_level("DEBUG", Progress.__module__)
+    progress = Progress("bar", stream=stream, clock=clock)
     for epoch in range(3):
         clock.now += 1
         progress.update(epoch, 3)
     progress.close()
+    return [message for message in caplog.messages if message.startswith("progress is off")]
 
 
-def test_a_closed_stream_ends_the_progress_and_not_the_job(clock, stream):
-    progress = Progress("bar", stream=stream, clock=clock)
+def test_a_stream_that_fails_ends_the_progress_and_not_the_job(clock, pipe, caplog):
+    source, sink = pipe
+    source.close()
+    (only_error,) = errors_of_a_bar(sink, clock, caplog)
+    assert "Broken pipe" in only_error
+
+
+def test_a_closed_stream_ends_the_progress_and_not_the_job(clock, stream, caplog):
     stream.close()
-    progress.update(1, 3)
-    progress.close()
+    (only_error,) = errors_of_a_bar(stream, clock, caplog)
+    assert "closed file" in only_error
 
 
 class Tee:
