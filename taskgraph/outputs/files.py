@@ -200,7 +200,7 @@ class OutputFiles:
         )
 
     def _take_over(self) -> list[Change]:
-        """Return records that say which files the code before the loop has made its own."""
+        """Return records that say which files the setup code has made its own."""
         ownership = Ownership()
         with self._unrecorded():
             for record in self._recorder.records_of_start() if self._recorder else ():
@@ -227,7 +227,7 @@ class OutputFiles:
             self._record_loop()
 
     def _keep_previous_run(self) -> None:
-        """Keep what the code before the loop has destroyed of a finished run of this job."""
+        """Keep what the setup code has destroyed of a finished run of this job."""
         assert self._config is not None
         journal = self._journal
         # A journal whose name does not say when it was born does not say whether it is finished either.
@@ -607,14 +607,14 @@ class OutputFiles:
         with suppress(OSError):
             if ChangeLogs(start).copies():
                 start.rename(place := stash.place(Path(self._root, start.name)))
-                self.report.warn(f"what the code before the loop has removed or overwritten is in {shown(place)}")
+                self.report.warn(f"what the setup code has removed or overwritten is in {shown(place)}")
             else:
                 shutil.rmtree(start)
 
     # ---- the end ----
 
     def leave_as_found(self, saved: OutputMark | None, meet: Meet) -> None:
-        """Undo what the code before the loop has done to files, since the resume is refused. All ranks call this."""
+        """Undo what the setup code has done to files, since the resume is refused. All ranks call this."""
         recorder, name = self._recorder, "" if saved is None else saved.journal
         self._held.find_all()
         with suppress(UsageError):
@@ -641,7 +641,7 @@ class OutputFiles:
         self.report.flush()
 
     def leave_to_resume(self) -> None:
-        """Say what becomes of the files that the code before the loop has destroyed, as the job fails on its way."""
+        """Say what becomes of the files that the setup code has destroyed, as the job fails on its way."""
         with self._unrecorded(), suppress(OSError):
             if self._is_first_rank and ChangeLogs(self._places.start).copies():
                 way_back.leave_to_resume("the job has not reached its saved step")

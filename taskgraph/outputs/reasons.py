@@ -33,7 +33,7 @@ WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
 """Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
 
 # The repeated code has changed them, and that stays.
-REPEATED = "the code before the loop has removed or overwritten them again; their old content is in undone/"
+REPEATED = "the setup code has removed or overwritten them again; their old content is in undone/"
 
 # Found while the job runs.
 PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"

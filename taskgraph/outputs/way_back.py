@@ -69,7 +69,7 @@ def go_back(
                 f"the output files cannot be rolled back: {error.strerror} in {journal.root}. Nothing is lost. Make "
                 "room there, and start the job again"
             ) from None
-        with suppress(OSError):  # they may have the only copy of what the code before the loop has removed
+        with suppress(OSError):  # they may have the only copy of what the setup code has removed
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
         say(
@@ -125,7 +125,7 @@ def go_back_early(
 def undo_refused(
     journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], launch: int, since: int
 ) -> dict[str, str]:
-    """Undo the code before the loop of a launch that is refused. Return the files that stay, with the reasons.
+    """Undo the setup code of a launch that is refused. Return the files that stay, with the reasons.
 
     One of the ranks that see the journal does this. If it fails, the next resume does.
     """
@@ -147,7 +147,7 @@ def undo_refused(
 
 def leave_to_resume(why: str) -> None:
     """Say why a launch that is refused does not put the files back."""
-    say(f"{why}, so the output files stay as the code before the loop has left them. The next resume brings them back")
+    say(f"{why}, so the output files stay as the setup code has left them. The next resume brings them back")
 
 
 def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:

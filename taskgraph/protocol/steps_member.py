@@ -58,7 +58,7 @@ MOST_FAILURES = 3
 
 AT_THE_END = "at the end of the program"
 ENDED_EARLY = (
-    "the program has ended before it reached the loop in which it was saved: the code before a loop is repeated "
+    "the program has ended before it reached the loop in which it was saved: the setup code is repeated "
     "after a failure, and must do the same each time, even though the loop's output files now exist"
 )
 NOT_STOPPED = "the program has left its loop after a signal, and the job could not be stopped with a checkpoint"

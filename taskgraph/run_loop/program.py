@@ -174,8 +174,9 @@ class Program:
         if "old messages" not in self._warned_of:
             self._warned_of.add("old messages")
             log.warning(
-                "the program or its inputs have changed, but what the tasks receive before their loop stays as it was: "
-                "a task has returned, or a message has passed from there into the loop. Let each task read its inputs"
+                "the program or its inputs have changed, but the setup code receives the messages of the earlier run, "
+                "because a task has already returned or receives one of them inside its loop. To use the new values, "
+                "let each task read its own inputs"
             )
 
     def warn_of_times(self, paths: Iterable[str]) -> None:

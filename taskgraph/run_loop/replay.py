@@ -208,13 +208,13 @@ class Replay:
     def _look_at_data_outside(self, data: Mapping[str, int]) -> None:
         """Raise `UsageError` if arrays at module level are not the same at each start of the first loop.
 
-        Then the code before the loop changes them, and does so again after a failure.
+        Then the setup code changes them, and does so again after a failure.
         """
         before = self._program.data_outside
         for path in before.keys() & data.keys():
             if before[path] != data[path]:
                 raise UsageError(
-                    f"{path} is changed by the code before the loop, which is repeated after a failure, and for each "
+                    f"{path} is changed by the setup code, which is repeated after a failure, and for each "
                     "task of this process: change a copy, or change it before tg.run"
                 )
         self._program.data_outside = {**before, **data}
@@ -264,10 +264,10 @@ def _check_program(steps: TaskSteps, mark: Mark) -> None:
 
 _CHANGED = "; if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _ENDED = (
-    "task {} has ended before it reached the loop in which it was saved: the code before a loop is repeated after a "
+    "task {} has ended before it reached the loop in which it was saved: the setup code is repeated after a "
     "failure, and must do the same each time, even though the loop's output files now exist"
 )
 _OTHERWISE = (
-    "task {} received {} values before its loop than in the first run: the code before a loop is repeated after a "
+    "task {} received {} values before its loop than in the first run: the setup code is repeated after a "
     "failure, and must make the same calls of comm"
 )

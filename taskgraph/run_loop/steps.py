@@ -326,7 +326,7 @@ class TaskSteps(StepIterator):
             then, now = ([f"{name} = {one!r}" for name, one in way.items()] for way in (mark.around, self.around))
             raise UsageError(
                 f"the program reaches {self.name} with {', '.join(now)}, but in the first run with {', '.join(then)}: "
-                "the code before a loop is repeated after a failure, and must not depend on what the program writes "
+                "the setup code is repeated after a failure, and must not depend on what the program writes "
                 "to a database or a large file. Use comm.steps for the loop around this one"
             )
         self._was_kept = True

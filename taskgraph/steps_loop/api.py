@@ -154,8 +154,8 @@ def steps(
 def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[str] = (), **options: Any) -> Steps[Any]:
     """Protect a loop of any MPI or PyTorch program: write ``for step in tg.steps(n)`` in place of ``range(n)``.
 
-    The program's variables are saved between steps. After a failure, ``taskgraph run`` restarts all ranks, the code
-    before the loop runs again, the variables are restored, and the loop resumes. All ranks must run the same number of
+    The program's variables are saved between steps. After a failure, ``taskgraph run`` restarts all ranks, the setup
+    code runs again, the variables are restored, and the loop resumes. All ranks must run the same number of
     steps, and every message must be received in the step that sent it.
 
     Parameters
@@ -165,7 +165,7 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
     keep
         Save only these objects, number and string variables, and the random number generators.
     scratch
-        Names of variables not to save. After a failure they keep the value that the code before the loop gives them.
+        Names of variables not to save. After a failure they keep the value that the setup code gives them.
     **options
         Options such as `checkpoint` and `name` (by default the script's name). Pass them to the program's first loop.
         ``other_ranks=True`` lets the job resume on a different number of ranks. So does a

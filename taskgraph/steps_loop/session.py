@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from taskgraph.steps_loop.other_ranks.way_back import OtherRanks
 
 _STALE = (
-    "on rank %d the code before the loop gives different values than in the first run, and the saved values take "
+    "on rank %d the setup code gives different values than in the first run, and the saved values take "
     "precedence: %s. To use a new value, list its name in scratch="
 )
 
@@ -119,7 +119,7 @@ class Session:
     refusal
         Why the state at the end of the last loop cannot be kept. A further loop needs it.
     stale
-        The values that the code before a loop has made differently than the first time.
+        The values that the setup code has made differently than the first time.
     watched
         What the sampler knows of the program.
     verdict, handlers

@@ -127,7 +127,7 @@ class Variables(LoopState):
         if keep is not None:
             self._kept = self._slots_of(keep)
         super().__init__(self._frames)
-        # The code before the loop may draw numbers without a seed, so only what cannot be restored is left to it.
+        # The setup code may draw numbers without a seed, so only what cannot be restored is left to it.
         self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
         self._dry_run = DryRun(self._all_paths())
         self._of_libraries = LibraryVariables(self._codes, self._all_paths(), self._scratch)
@@ -293,7 +293,7 @@ class Variables(LoopState):
 
     def _why_different(self, path: str) -> str:
         if path in self._first:
-            return "a read-only array is not saved, and the code before the loop has made it with other values"
+            return "a read-only array is not saved, and the setup code has made it with other values"
         value = self._found[path][0] if path in self._found else self._variables().get(path)
         cls = type(value)
         remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_save(cls)}"
@@ -410,7 +410,7 @@ class Variables(LoopState):
             name = full_name(type(lost[1]))
             raise Unkeepable(
                 lost[0],
-                f"a scratch {name} without a pickle, in a place that the code before the loop does not make: "
+                f"a scratch {name} without a pickle, in a place that the setup code does not make: "
                 f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
             )
         return state

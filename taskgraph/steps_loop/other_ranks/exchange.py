@@ -162,7 +162,7 @@ class Pieces:
         shapes = slabs.even_shapes(whole, self._new, split.axis, split.ghosts) if None in wanted else wanted
         new = slabs.slabs(shapes, split.axis, split.ghosts)
         if slabs.whole_of(new) != whole:
-            advice = "Check that the code before the loop creates the same grid as before"
+            advice = "Check that the setup code creates the same grid as before"
             if fitting := slabs.fitting_splits(old, shapes):
                 advice = f"The shapes alone would fit {slabs.in_words(fitting[0])}: check how the program divides it"
             raise ValueError(

@@ -39,7 +39,7 @@ _OF_RULES = {
     "sum": "summed on rank 0, and zero on the other ranks",
     "rank 0": "copied from rank 0 to all ranks",
     "own": _LABELS[ValueFate.OWN],
-    "anew": "reinitialized by the code before the loop",
+    "anew": "reinitialized by the setup code",
 }
 _NO_PROOF = {
     SplitFinding.AMBIGUOUS: "its initial values repeat, so they would fit other layouts too",
@@ -189,7 +189,7 @@ class ConversionReport:
         ]
         lines += [f"{label}: {some_of(dict.fromkeys(names))}" for label, names in groups.items() if names]
         if self._differences:
-            lines += ["initialized differently by the code before the loop:"]
+            lines += ["initialized differently by the setup code:"]
             lines += [f"  {line}" for line in describe(self._differences.values())]
         lines += [f"{name}: {note}" for name, note in self._notes.items()]
         return "\n  ".join(lines)
