@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 Rank: TypeAlias = int
 """Number of an MPI process in the job, 0..N-1."""
@@ -75,7 +75,39 @@ class Group(tuple[TaskId, ...]):
         return at < len(self) and self[at] == task
 
 
-_FROM_ROOT = ("broadcast", "scatter")
+class Pattern(NamedTuple):
+    """What a kind of collective does.
+
+    Attributes
+    ----------
+    puts, gets
+        Who puts a value, and who gets a result: each task of the group, or only the root.
+    joins
+        How the values of several tasks become one: by an operation, into a list, or not at all.
+    divides
+        Whether a value has an item for each task of the group, which only that task gets.
+    runs_as
+        Its implementation: `taskgraph._native.tree_collective` or `taskgraph._native.exchange`.
+    """
+
+    puts: Literal["group", "root"]
+    gets: Literal["group", "root"]
+    joins: Literal["op", "list", None]
+    divides: bool = False
+    runs_as: Literal["tree", "mail"] = "tree"
+
+
+COLLECTIVES = {
+    "allreduce": Pattern("group", "group", "op"),
+    "reduce": Pattern("group", "root", "op"),
+    "reduce_scatter": Pattern("group", "group", "op", divides=True),
+    "allgather": Pattern("group", "group", "list"),
+    "gather": Pattern("group", "root", "list"),
+    "broadcast": Pattern("root", "group", None),
+    "scatter": Pattern("root", "group", None, divides=True, runs_as="mail"),
+    "exchange": Pattern("group", "group", None, runs_as="mail"),
+}
+"""The collectives, by the name of their method of `Context`. No other code tests these names."""
 
 
 class CollectiveId(NamedTuple):
@@ -84,7 +116,7 @@ class CollectiveId(NamedTuple):
     Attributes
     ----------
     kind
-        The name of the method of `Context` that has made it, such as ``"allreduce"``.
+        Its name in `COLLECTIVES`.
     group
         Its tasks, ascending: a range if they have no gap, and otherwise a `Group`.
     root
@@ -100,14 +132,19 @@ class CollectiveId(NamedTuple):
     op: str = ""
 
     @property
+    def pattern(self) -> Pattern:
+        """What it does."""
+        return COLLECTIVES[self.kind]
+
+    @property
     def sources(self) -> Sequence[TaskId]:
         """The tasks that give a value."""
-        return (self.root,) if self.root is not None and self.kind in _FROM_ROOT else self.group
+        return (self.root,) if self.root is not None and self.pattern.puts == "root" else self.group
 
     @property
     def receivers(self) -> Sequence[TaskId]:
         """The tasks that get the result."""
-        return self.group if self.root is None or self.kind in _FROM_ROOT else (self.root,)
+        return (self.root,) if self.root is not None and self.pattern.gets == "root" else self.group
 
     def __str__(self) -> str:
         root = "" if self.root is None else f", root {self.root}"

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph
+from taskgraph.ids import COLLECTIVES
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "taskgraph"
@@ -199,6 +200,13 @@ def test_no_two_classes_have_the_same_name():
 def test_only_the_options_read_variables_of_taskgraph():
     reads = re.compile(r"""\.get\("TASKGRAPH_|"TASKGRAPH_\w+" (not )?in |environ\["TASKGRAPH_\w+"\](?! =)""")
     assert not [path.name for path in PACKAGE.rglob("*.py") if reads.search(path.read_text(encoding="utf-8"))]
+
+
+def test_only_the_table_and_the_public_methods_name_a_collective():
+    name = re.compile(rf'(?<!``)(?<!adapter, )"({"|".join(COLLECTIVES)})"')
+    paths = [path for module, paths in modules().items() if "run_loop" not in module for path in paths]
+    found = Counter(path.name for path in paths for _ in name.findall(path.read_text(encoding="utf-8")))
+    assert found == {"ids.py": len(COLLECTIVES), "context.py": len(COLLECTIVES)}
 
 
 def test_only_one_folder_analyzes_bytecode():

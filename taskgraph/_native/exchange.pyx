@@ -33,6 +33,7 @@ cdef enum:                  # the first number of a label
 cdef class Exchange(Collective):
     """An exchange or a scatter. `routes` are the `PieceRoutes` of this rank."""
     cdef object plan
+    cdef bint divides
     cdef dict process_of        # task -> its process
     cdef dict addresses         # process -> the item that it owns in the end
     cdef dict readers           # task of this rank -> the key of its in end
@@ -44,7 +45,7 @@ cdef class Exchange(Collective):
     def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way, routes):
         Collective.__init__(self, runner, id, key, due, way)
         self.plan, self.process_of, self.outbox = routes.plan, routes.process_of, {}
-        own = self.plan.own
+        own, self.divides = self.plan.own, id.pattern.divides
         self.addresses = {process: at for at, process in enumerate(self.plan.processes)}
         self.readers = {task: key_of(key, IN_END, task) for task in id.receivers if self.process_of[task] == own}
         self.sources, self.leaves_rank = self.plan.sources.count(own), len(self.addresses) > 1
@@ -73,7 +74,7 @@ cdef class Exchange(Collective):
     cdef list addressed(self, task, object value):
         """Return the receivers and their values in what a task has put."""
         cdef list pairs = []
-        if self.id.kind == "scatter":
+        if self.divides:
             items = checked_items(self.id, task, value)
             return [(receiver, items[at]) for at, receiver in enumerate(self.id.group)]
         if not isinstance(value, Mapping):
@@ -136,7 +137,7 @@ cdef class Exchange(Collective):
         for sender, receiver, item in arrived:
             values[receiver][sender] = item
         for task, key in self.readers.items():
-            self.deliver(values[task][self.id.root] if self.id.kind == "scatter" else values[task], OWNED, [key])
+            self.deliver(values[task][self.id.root] if self.divides else values[task], OWNED, [key])
         return 0
 
 

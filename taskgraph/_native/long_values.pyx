@@ -55,9 +55,9 @@ cdef class LongValues:
         """Return the items of one flat array that each process needs, or None if each needs all."""
         cdef dict wanted = {}
         cdef Py_ssize_t start = 0
-        if id.kind == "reduce":
+        if id.root is not None:
             return {self.routes.process_of[id.root]: [(0, size)]}
-        if id.kind == "allreduce" or (type(outline) is PackedLeaf and outline.order[0]):    # its rows are interleaved
+        if not id.pattern.divides or (type(outline) is PackedLeaf and outline.order[0]):    # its rows are interleaved
             return None
         for at, task in enumerate(id.group):
             length = size // len(id.group) if type(outline) is PackedLeaf else sizes_of(outline[at]).get(kind, 0)

@@ -97,14 +97,14 @@ cdef class TreeCollective(Collective):
         self.ends_key = key
         self.plan, self.routes, self.warn = plan, routes, warn
         self.combiner = Combiner(id.op, runner.codec) if id.op in ("sum", "max", "min") else None
-        self.gathers, self.scatters = id.kind.endswith("gather"), id.kind == "reduce_scatter"
+        self.gathers, self.scatters = id.pattern.joins == "list", id.pattern.divides
         self.make_parts()
         self.leaves = {task: self.parts[index] for task, index in plan.leaves.items()}
         self.reader_keys = [key_of(key, IN_END, task) for task in plan.readers]
         self.withheld, self.replaced, self.frames = {}, [], {}
         if routes is not None and plan.processes >= LEAST_PROCESSES:
             self.outlines = self.combiner is not None
-            if id.kind in ("broadcast", "allgather"):
+            if id.pattern.joins != "op" and id.pattern.gets == "group":
                 self.announced_bytes = max(LONG_BYTES // len(id.sources), LEAST_ANNOUNCED)
 
     cdef int make_parts(self) except -1:

@@ -61,7 +61,7 @@ class CollectivePlan(NamedTuple):
 def plan(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank) -> CollectivePlan:
     """Return the work of a rank that runs a source or a receiver. `ranks` has the rank of each task of the job."""
     sources = collective.sources
-    if collective.kind == "broadcast":
+    if collective.pattern.puts == "root":
         parts = [_broadcast(collective, ranks, host_of, own)]
     elif collective.root is None:
         parts = _to_all(sources, ranks, host_of, own)

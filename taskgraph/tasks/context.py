@@ -8,7 +8,7 @@ from typing import Any, Protocol, overload
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import ChannelId, CollectiveId, DelayedTag, Epoch, Group, Tag, TaskId
+from taskgraph.ids import COLLECTIVES, ChannelId, CollectiveId, DelayedTag, Epoch, Group, Tag, TaskId
 from taskgraph.protocol.graph import Ends, TaskGraph
 from taskgraph.tasks.channel import InboundChannel, OutboundChannel, checked_tag, delayed_tag
 from taskgraph.tasks.collective import (
@@ -27,7 +27,6 @@ _ROOM = 128
 """A context remembers at least so many channel ends and processors."""
 _COMPOSITIONS = 32
 """It has room for so many compositions of the size of the largest."""
-_WITH_ROOT = ("reduce", "broadcast", "gather", "scatter")
 
 
 class EndMaker(Protocol):
@@ -411,7 +410,9 @@ class Context:
     ) -> CollectiveChannel:
         """Return the ends of a collective. Each is created only once."""
         tag = delayed_tag(tag, delay)
-        name, function = (op, None) if type(op) is str or "reduce" not in kind else checked_operation(kind, op)
+        name, function = (
+            (op, None) if type(op) is str or COLLECTIVES[kind].joins != "op" else checked_operation(kind, op)
+        )
         if among is not None and type(among) not in (range, Group):
             among = checked_group(kind, among, self._num_tasks)
         key = kind, tag, among, root, op if op is max or op is min else name
@@ -426,11 +427,11 @@ class Context:
         return known
 
     def _make_collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
-        group = range(self._num_tasks) if among is None else among
+        pattern, group = COLLECTIVES[kind], range(self._num_tasks) if among is None else among
         if type(among) is range:
             group = checked_group(kind, among, self._num_tasks)
-        root = self._task_id(root, f"{kind}: root=") if kind in _WITH_ROOT else None
-        name = checked_operation(kind, op)[0] if "reduce" in kind else ""
+        root = self._task_id(root, f"{kind}: root=") if "root" in (pattern.puts, pattern.gets) else None
+        name = checked_operation(kind, op)[0] if pattern.joins == "op" else ""
         collective = CollectiveId(kind, _checked(tag), group, root, name)
         key = collective, op is max or op is min, None
         if key not in self._outbound:  # other arguments may have named it

@@ -56,7 +56,7 @@ class Collectives:
     def make(self, collective: CollectiveId, due: Epoch = 0) -> Collective:
         """Return the work of this rank for a collective. With a delay, it is only for the result of the epoch `due`."""
         key, untagged = _key_of(collective), collective._replace(tag="")
-        if collective.kind in ("exchange", "scatter"):
+        if collective.pattern.runs_as == "mail":
             return Exchange(self._runner, collective, key, due, self._way, self._routes(untagged))
         routes = partial(self._routes, untagged)
         return TreeCollective(self._runner, collective, key, due, self._way, self._plan(untagged), routes, self._warn)
