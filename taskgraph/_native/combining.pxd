@@ -19,6 +19,7 @@ cdef class Combiner:
     cdef bint has_added_booleans    # a sum has given booleans, which is a logical or
     cdef object disputed            # a `Candidate` whose two results differ; None: there was none
     cdef object combined(self, object left, object right, bint owns_left, bint owns_right)
+    cdef object combined_subclasses(self, object left, object right)
     cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right)
     cdef object combined_candidates(self, object left, object right)
     cdef object without_candidates(self, object value)

@@ -10,7 +10,7 @@ from numpy cimport ndarray
 from taskgraph._native.channel cimport EpochRunner, own_copy
 from taskgraph._native.message cimport empty_like, is_plain
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 
 import numpy as np
 
@@ -35,6 +35,11 @@ cdef bint is_number(object value):
 
 cdef bint is_mapping(object value):
     return type(value) is dict or type(value) is OrderedDict
+
+
+cdef bint is_combined_by_key(object value):
+    """Return True for a dict without a sum of its own. That of a Counter does not count: it drops negative items."""
+    return isinstance(value, dict) and getattr(type(value), "__add__", None) in (None, Counter.__add__)
 
 
 cdef bint is_sequence(object value):
@@ -115,6 +120,8 @@ cdef class Combiner:
             if not (is_sequence(left) and is_sequence(right) and len(left) == len(right)):
                 raise Mismatch(described(left), described(right))
             return like(left, [self.combined(a, b, owns_left, owns_right) for a, b in zip(left, right)])
+        if is_combined_by_key(left) and is_combined_by_key(right) and not (is_mapping(left) and is_mapping(right)):
+            return self.combined_subclasses(left, right)
         if is_mapping(left) or is_mapping(right):
             if not (is_mapping(left) and is_mapping(right) and left.keys() == right.keys()):
                 raise Mismatch(described(left), described(right))
@@ -122,6 +129,19 @@ cdef class Combiner:
         result = combined_leaves(self.ufunc, left, right, self.codec.adapter_of(left) or self.codec.adapter_of(right))
         if self.ufunc is add and is_boolean(result):
             self.has_added_booleans = True
+        return result
+
+    cdef object combined_subclasses(self, object left, object right):
+        """Combine subclasses of dict. In a sum, those with a default, such as Counter, may have different keys."""
+        may_differ = self.ufunc is add and hasattr(left, "__missing__") and hasattr(right, "__missing__")
+        if not may_differ and left.keys() != right.keys():
+            raise Mismatch(described(left), described(right))
+        result = self.codec.copy(left)
+        for key, leaf in right.items():
+            if key in result:
+                result[key] = self.combined(result[key], leaf, False, False)
+            else:
+                result[key] = leaf if is_number(leaf) else own_copy(leaf, self.codec)
         return result
 
     cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right):

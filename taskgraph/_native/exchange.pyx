@@ -58,8 +58,12 @@ cdef class Exchange(Collective):
 
     cdef int give(self, task, object value, bint copy) except -1:
         """Take the values of a task of this rank. With the last task, they begin to travel."""
+        if not copy:
+            self.runner.lend(value)     # the rows of an array are only views of it
         for receiver, item in self.addressed(task, value):
             process = self.process_of[receiver]
+            if not copy:
+                self.runner.lend(item)
             if not copy and process != self.plan.own and is_dense(item):
                 item = kept(item, self.runner, False)
             elif not is_number(item):

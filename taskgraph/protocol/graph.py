@@ -13,15 +13,21 @@ from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.errors import GraphError
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of, plain_tag
 
 
 class Ends(NamedTuple):
-    """The channels of one processor, and the name of its function, or empty."""
+    """The channels of one processor, and the name of its function, or empty.
+
+    `ins` and `outs` need their other ends in this epoch. Ends that need them later, because of a delay, are in
+    `later_ins` and `later_outs`, only to be named in an error.
+    """
 
     ins: tuple[ChannelId | CollectiveId, ...]
     outs: tuple[ChannelId | CollectiveId, ...]
     name: str = ""
+    later_ins: tuple[ChannelId | CollectiveId, ...] = ()
+    later_outs: tuple[ChannelId | CollectiveId, ...] = ()
 
 
 TaskGraph: TypeAlias = tuple[Ends, ...]
@@ -57,13 +63,13 @@ def check(graphs: Mapping[TaskId, TaskGraph], epoch: Epoch) -> None:
     senders = _places(graphs, "outs")
     for channel in receivers:
         if channel not in senders:
-            raise _unmatched(channel, "in", epoch, senders)
+            raise _unmatched(channel, "in", epoch, _composed(graphs, channel.source, "outs"))
     for channel in senders:
         if channel not in receivers:
-            raise _unmatched(channel, "out", epoch, receivers)
+            raise _unmatched(channel, "out", epoch, _composed(graphs, channel.destination, "ins"))
     members = _members(graphs)
     for collective in members:
-        _check_members(collective, members, epoch)
+        _check_members(collective, members, graphs, epoch)
     _check_order(graphs, senders, receivers, members, epoch)
 
 
@@ -77,6 +83,12 @@ def _places(graphs: Mapping[TaskId, TaskGraph], side: str) -> dict[ChannelId, Pl
     }
 
 
+def _composed(graphs: Mapping[TaskId, TaskGraph], task: TaskId, side: str) -> list[ChannelId | CollectiveId]:
+    """Return all that a task has among its "ins" or its "outs", whatever the delay."""
+    groups = (getattr(ends, field) for ends in graphs.get(task, ()) for field in (side, f"later_{side}"))
+    return list(dict.fromkeys(channel for group in groups for channel in group))
+
+
 def _members(graphs: Mapping[TaskId, TaskGraph]) -> _Members:
     members: _Members = {}
     for task, graph in sorted(graphs.items()):
@@ -88,15 +100,18 @@ def _members(graphs: Mapping[TaskId, TaskGraph]) -> _Members:
     return members
 
 
-def _check_members(collective: CollectiveId, members: _Members, epoch: Epoch) -> None:
+def _check_members(
+    collective: CollectiveId, members: _Members, graphs: Mapping[TaskId, TaskGraph], epoch: Epoch
+) -> None:
     """Check that each task of a collective has composed its ends. The error lists what it has in their place."""
     ends = members[collective]
     for side, wanted, verb in (("outs", collective.sources, "puts a value"), ("ins", collective.receivers, "gets it")):
         missing = next((task for task in wanted if task not in ends[side]), None)
         if missing is None:
             continue
-        others = [other for other, its in members.items() if missing in its[side]]
-        others = [other for other in others if other.tag == collective.tag] or others
+        others = [other for other in _composed(graphs, missing, side) if isinstance(other, CollectiveId)]
+        others = [other for other in others if other != collective]
+        others = [other for other in others if plain_tag(other.tag) == plain_tag(collective.tag)] or others
         has = f"it has {' and '.join(map(str, others[:_SHOWN]))}" if others else "it has no collective there"
         present = min(task for tasks in ends.values() for task in tasks)
         raise GraphError(
@@ -108,13 +123,13 @@ def _check_members(collective: CollectiveId, members: _Members, epoch: Epoch) ->
         )
 
 
-def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[ChannelId]) -> GraphError:
+def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[ChannelId | CollectiveId]) -> GraphError:
     """Return the error for a channel with one end only, "in" or "out". It lists what the other task composed."""
     if side == "in":
         here, there, other, way = channel.destination, channel.source, "out", "to"
     else:
         here, there, other, way = channel.source, channel.destination, "in", "from"
-    tags = [c.tag for c in declared if (c.source, c.destination) == channel[:2]]
+    tags = [c.tag for c in declared if c[:2] == channel[:2] and c != channel]
     more = f" and {len(tags) - _SHOWN} more" if len(tags) > _SHOWN else ""
     composed = f"only {', '.join(map(repr, tags[:_SHOWN]))}{more}" if tags else "none"
     return GraphError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from types import ModuleType
@@ -131,7 +130,7 @@ def described(value: Any) -> str:
     if isinstance(value, Candidate):
         return f"the tuple {value.whole!r}"
     name = type(value).__name__
-    if type(value) in (dict, OrderedDict):
+    if isinstance(value, dict):
         return f"a {name} with the keys {listed(list(value))}"
     if isinstance(value, list | tuple):
         return f"a {name} of {len(value)} items"

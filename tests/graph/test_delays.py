@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from tests.jobs import get_into, put, run
 
 RANDOM = Path(__file__).parents[1] / "programs" / "random_graph.py"
 
@@ -90,3 +91,14 @@ def test_random_graphs_with_delays_in_each_kind_of_collective_have_the_result_of
     command = [sys.executable, RANDOM, "--sleep", "0", "--epochs", "20", "--seeds", *map(str, range(20))]
     printed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
     assert printed.count(" right\n") == 20
+
+
+def test_ends_that_differ_only_in_their_delays_are_named_with_both():
+    def sender(ctx, epoch):
+        ctx.compose(put(1), outs=ctx.outbound(1, "x", delay=2))
+
+    def receiver(ctx, epoch):
+        ctx.compose(get_into([]), ins=ctx.inbound(0, "x", delay=3))
+
+    with pytest.raises(tg.GraphError, match=r"delay=2.* has only 'x' with delay=3"):
+        run(sender, receiver, epochs=6)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from tests.graph.test_long_values import collected, exactly, sent  # noqa: F401 - a fixture
-from tests.jobs import put, run
+from tests.jobs import get_into, on_any_ranks, put, run
 
 TASKS = 12
 places = st.lists(st.integers(0, 2), min_size=TASKS, max_size=TASKS)
@@ -76,3 +76,19 @@ def test_a_task_that_puts_nothing_into_an_exchange_is_named(ranks):
 
     with pytest.raises(tg.GraphError, match="exchange 'x' .* task 1 composed no processor that puts a value"):
         run(compose, compose, compose, ranks=ranks)
+
+
+@on_any_ranks
+@pytest.mark.parametrize("kind", ["scatter", "exchange"])
+def test_an_array_that_is_put_without_a_copy_is_locked_wherever_its_receivers_run(kind, ranks):
+    def deal(ins, outs):
+        table = np.zeros((1, 50_000))
+        outs[0].put(table if kind == "scatter" else {0: table}, copy=False)
+        table += 1
+
+    def compose(ctx, epoch):
+        ctx.compose(deal, outs=getattr(ctx, kind)("x"))
+        ctx.compose(get_into([]), ins=getattr(ctx, kind)("x"))
+
+    with pytest.raises(ValueError, match="read-only"):
+        run(compose, ranks=ranks)

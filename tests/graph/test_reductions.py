@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from decimal import Decimal
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -122,7 +123,7 @@ def test_whatever_has_a_plus_is_summed(values):
         ([[1, None], [1, None]], "sum"),
         ([{1}, {2}], "sum"),
         ([{1}, {2}], "max"),
-        ([Counter("a"), Counter("b")], "min"),
+        ([{1}, {2}], "min"),
         ([np.array(["a"]), np.ones(1)], "sum"),
         ([(1, None), (1, 2)], max),
     ],
@@ -130,3 +131,10 @@ def test_whatever_has_a_plus_is_summed(values):
 def test_other_values_get_an_error_that_names_the_collective(values, op):
     with pytest.raises(tg.GraphError, match=r"allreduce 'x' .* cannot combine .* from task 0 with .* from task 1: put"):
         reduced(values, op)
+
+
+@on_any_ranks
+@pytest.mark.parametrize("kind", [Counter, partial(defaultdict, int)])
+def test_dicts_with_a_default_are_summed_by_key_and_keep_negative_sums(kind, ranks):
+    total = reduced([kind({"a": -1}), kind({"a": -2, "b": -1}), kind({"a": 5})], ranks=ranks)
+    assert (type(total), dict(total)) == (type(kind()), {"a": 2, "b": -1})

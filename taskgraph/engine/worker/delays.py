@@ -118,7 +118,9 @@ class Delays:
 
         def real(ends: Ends) -> Ends:
             ins = tuple(channel for channel in ends.ins if delay_of(channel) <= epoch)
-            return Ends(ins, tuple(channel for channel in ends.outs if not delay_of(channel)), ends.name)
+            outs = tuple(channel for channel in ends.outs if not delay_of(channel))
+            later_ins = tuple(channel for channel in ends.ins if delay_of(channel) > epoch)
+            return Ends(ins, outs, ends.name, later_ins, tuple(filter(delay_of, ends.outs)))
 
         checked = {task: tuple(map(real, graph)) for task, graph in graphs.items()}
         for task, channel, _ in self._due.get(epoch, ()):
