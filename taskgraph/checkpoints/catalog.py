@@ -81,11 +81,13 @@ class CheckpointCatalog:
     ----------
     is_after_error
         Whether an error is about to end the job.
+    was_shut_down
+        Whether a task may have ended it.
     """
 
     def __init__(self, store: CheckpointStore, config: Config, run: str, resume_point: ResumePoint) -> None:
         self.store = store
-        self.is_after_error = False
+        self.is_after_error = self.was_shut_down = False
         self._config = config
         self._arguments = command_line(config)
         self._run = run
@@ -138,6 +140,7 @@ class CheckpointCatalog:
             written=time.time(),
             sizes=sizes,
             base=base if base is not None and self.store.has_changes(name) else None,
+            was_shut_down=final and self.was_shut_down,
             after_error=self.is_after_error,
             arguments=self._arguments,
         )

@@ -360,7 +360,7 @@ class CheckpointRounds:
 
     # ---- the end ----
 
-    def end(self, last: Name, history: History, is_patient: Callable[[], bool]) -> None:
+    def end(self, last: Name, history: History, is_patient: Callable[[], bool], *, was_shut_down: bool = False) -> None:
         """Complete the checkpoint of the final state, and mark the job as finished.
 
         Parameters
@@ -383,6 +383,7 @@ class CheckpointRounds:
                 return
             time.sleep(_pause_s(self._clock() - began))
         sizes |= store.arrived(last, tasks, has_base=False)  # those seen first may have been of a round, and replaced
+        self._catalog.was_shut_down = was_shut_down
         self._catalog.complete(last, history, tuple(sizes[task] for task in tasks), final=True)
         self.on_written(last, self._clock() - began, sum(sizes.values()))
         self._catalog.end(None if self.busy == last else self.busy)  # a round may have asked for the last boundary

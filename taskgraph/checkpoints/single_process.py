@@ -232,6 +232,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         with self._at_boundary:
             self._boundary = order.boundary
             self._wait_before_stop()
+            self._catalog.was_shut_down = any(one.exit_status != NO_END for one in order.snapshots)
             if self._ends(order):  # `close` writes the copy, after `exit` may have changed the original
                 self._recent = None
                 self._last = self._copy_all(order, replicas, final=True)

@@ -102,7 +102,7 @@ class CheckpointThread:
         self._stop_request: StopRequested | None = None
         self._stops_requested = 0
         self._is_asked = self._closing = False
-        self._finished = False
+        self._finished = self._was_shut_down = False
         self._moved_at = math.inf
         self._thread = threading.Thread(target=self._run_thread, name="taskgraph-checkpoints", daemon=True)
 
@@ -204,11 +204,11 @@ class CheckpointThread:
             time.sleep(POLL_S)
         return None
 
-    def close(self, *, finished: bool) -> None:
+    def close(self, *, finished: bool, was_shut_down: bool = False) -> None:
         """End the thread. If the job has finished, write its final state first, unless the store does not answer."""
         self._signals.close()
         self._moved_at = time.monotonic()
-        self._finished, self._closing = finished, True
+        self._finished, self._was_shut_down, self._closing = finished, was_shut_down, True
         self._news.set()
         while self._thread.is_alive() and self._is_patient():
             self._thread.join(JOIN_S)
@@ -350,7 +350,12 @@ class CheckpointThread:
         # The other ranks have about as much to write as this one.
         until = time.monotonic() + END_S + 3 * max(own_s, self._rounds.schedule.cost_s or 0)
         try:
-            self._rounds.end(name, self._history, lambda: time.monotonic() < until and self._moves())
+            self._rounds.end(
+                name,
+                self._history,
+                lambda: time.monotonic() < until and self._moves(),
+                was_shut_down=self._was_shut_down,
+            )
         except CheckpointError as error:
             log.warning("%s; the next run of this name may resume from its last checkpoint", error)
 

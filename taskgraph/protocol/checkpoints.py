@@ -100,6 +100,8 @@ class Manifest:
     revision
         Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
         ``checkpoint=`` names (`taskgraph.checkpoints.place`).
+    was_shut_down
+        Whether a task may have ended the job in this final state, so that more epochs would not continue it.
     after_error
         Whether it was written because an error has ended the job.
     arguments
@@ -120,6 +122,7 @@ class Manifest:
     base: Name | None = None
     started: tuple[float, int] = (0.0, 0)
     revision: int = REVISION
+    was_shut_down: bool = False
     after_error: bool = False
     arguments: tuple[str, ...] | None = None
 
@@ -141,6 +144,7 @@ class Manifest:
                 "written": self.written,
                 "sizes": self.sizes,
                 "base": None if self.base is None else str(self.base),
+                "shut_down": self.was_shut_down,
                 "after_error": self.after_error,
                 "arguments": self.arguments,
             },
@@ -199,6 +203,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         base=None if fields["base"] is None else Name.read(fields["base"]),
         started=started,
         revision=int(fields.get("revision", 0)),
+        was_shut_down=bool(fields.get("shut_down")),
         after_error=bool(fields.get("after_error")),
         arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
     )
@@ -283,7 +288,7 @@ def share_of(task: TaskId, saved: int, tasks: int) -> range:
 
 def is_extended(manifest: Manifest, epochs: int | None) -> bool:
     """Return True if a job that finished its last epoch in this state now has more epochs."""
-    last = manifest.epochs
+    last = None if manifest.was_shut_down else manifest.epochs
     return manifest.final and last == manifest.name.boundary and epochs is not None and epochs > last
 
 

@@ -362,6 +362,8 @@ class CommitProgress:
         The newest watermarks of the job that this rank has received.
     end_boundary, exit_status
         The boundary at which the job ends, and its status. -1 and `NO_END` until that is decided.
+    ran_out
+        Whether this rank knows that the job ends only because it has no more epochs. The root finds that out.
     acted
         Whether this rank has acted on a commit of this generation.
     plan
@@ -389,6 +391,7 @@ class CommitProgress:
         self.safe, self.committed_called = decision.safe, decision.committed_called
         self.exit_status = replication.ends_with(decision, epochs, NO_END)
         self.end_boundary = decision.boundary if self.exit_status != NO_END else -1
+        self.ran_out = self.exit_status != decision.exit_status
         self.acted = False
 
         # After a failover, the resume boundary may not be safe until new backups have their copies. The ranks report
@@ -457,6 +460,7 @@ class CommitProgress:
         if commit is None:
             actions.append(ExplainMismatch(merged.epoch))
         else:
+            self.ran_out = commit.last and not merged.last
             self.decided(commit, actions)
 
     def decided(self, commit: Commit, actions: list[RankAction]) -> None:

@@ -200,6 +200,16 @@ class Member:
         return self._progress.committed
 
     @property
+    def exit_status(self) -> int:
+        """The status of the job, or `NO_END` while its end is not decided."""
+        return self._progress.exit_status
+
+    @property
+    def ran_out(self) -> bool:
+        """See `CommitProgress.ran_out`."""
+        return self._progress.ran_out
+
+    @property
     def may_finish(self) -> bool:
         """Whether `finished` may be called for the running stride."""
         return may_finish(self.boundary, self._progress.committed) or self._progress.end_boundary >= 0
@@ -252,7 +262,9 @@ class Member:
         self._fixed_status = NO_END if repeat is None else repeat.status
         self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
         strides = Strides.of_generation(decision.lookahead, self._grid, decision.boundary, repeat, self._epochs)
+        ran_out = self.decision is not None and self.ran_out
         self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan, strides)
+        self._progress.ran_out |= ran_out
 
         self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
@@ -367,7 +379,8 @@ class Member:
             self.phase = RankPhase.SAVING
         elif awaits_commit or snapshots.are_pending:
             self.phase = RankPhase.WAITING
-            actions += self._callbacks.due(progress.final)
+            if not snapshots.are_pending:  # that snapshot would count a call as made, but lack its `shutdown`
+                actions += self._callbacks.due(progress.final)
         elif self.boundary == progress.end_boundary:
             self.phase = RankPhase.ENDING
             self._end_epochs(actions)

@@ -71,6 +71,8 @@ class Topic(IntEnum):
     """What tasks have returned from ``exit``, or the main rank's request for that (`engine.worker.results`)."""
     WARNING = 21
     """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
+    BEAT = 22
+    """To all neighbors in the tree: a rank has finished an epoch of a long stride (`engine.worker.long_strides`)."""
 
 
 class Copy(NamedTuple):

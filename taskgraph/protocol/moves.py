@@ -37,24 +37,28 @@ class Move:
         What the user is told of the gain.
     repeat
         If this is given, no task moves. The job only goes back, to repeat epochs that have run ahead.
+    lookahead
+        If this is given, no task moves either, and the job goes on with this lookahead.
     """
 
     primaries: tuple[Rank, ...]
     weights: tuple[int, ...]
     why: str = ""
     repeat: Repeat | None = None
+    lookahead: int | None = None
 
     def encode(self) -> bytes:
         """Return the value of the key ``gen/<g>/move``."""
-        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat
+        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat, self.lookahead
         return zlib.compress(json.dumps(fields).encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Move:
         """Read the value of such a key. Raises ValueError if it is invalid."""
         try:
-            primaries, weights, why, repeat = json.loads(zlib.decompress(value))
-            return cls(spread(primaries), spread(weights), str(why), Repeat(*map(int, repeat)) if repeat else None)
+            primaries, weights, why, repeat, lookahead = json.loads(zlib.decompress(value))
+            repeat = Repeat(*map(int, repeat)) if repeat else None
+            return cls(spread(primaries), spread(weights), str(why), repeat, lookahead and int(lookahead))
         except (TypeError, ValueError, zlib.error) as error:
             raise ValueError(f"not a move: {value[:80]!r}") from error
 

@@ -332,7 +332,7 @@ def decide(
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = before.weights if move is None else move.weights
     repeat = before.repeat if move is None or move.repeat is None else move.repeat
-    if move is None or move.repeat is not None or newly_dead or not may_move(found.exit_status):
+    if move is None or move.repeat is not None or move.lookahead or newly_dead or not may_move(found.exit_status):
         layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
     else:
         found = _for_move(move, found, before, partial(resume, before, live, history, checkpoint))
@@ -344,7 +344,7 @@ def decide(
         layout=layout,
         weights=weights,
         is_move=not newly_dead,
-        lookahead=before.lookahead,
+        lookahead=move.lookahead if move is not None and move.lookahead else before.lookahead,
         repeat=repeat,
         boundary=found.boundary,
         holders=found.holders,

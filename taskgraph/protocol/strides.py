@@ -39,6 +39,15 @@ def stride_length(lookahead: int) -> int:
     return min(max((lookahead + 1) // 2, 1), LONGEST_STRIDE)
 
 
+def shortened(lookahead: int, epochs: int) -> int:
+    """Return a lookahead whose strides have at most `epochs` epochs.
+
+    They divide the old ones, so a boundary that was reserved for a checkpoint still lies between two of them.
+    """
+    length = stride_length(lookahead)
+    return 2 * max(part for part in range(1, max(epochs, 1) + 1) if length % part == 0) - 1
+
+
 def may_finish(start: Epoch, committed: Epoch) -> bool:
     """Return True if a rank may report the stride that begins at `start`, when all below `committed` are committed."""
     return committed >= start

@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Config
@@ -76,6 +77,7 @@ class Account:
         self._recovered_at = -math.inf
         self._last_seen = JobPosition("step", 0, is_in_loop=False)
         self._is_beside = site.attempt is not None and site.attempt.supervisor() is not None
+        self._beats = 0
         self._adopt(decision)
 
     def _adopt(self, decision: Decision) -> None:
@@ -97,6 +99,10 @@ class Account:
             self._adopt(decision)
             if self._tells:  # at once: the job is slower until the supervisor knows
                 self._tell(self._last_seen)
+
+    def beat(self) -> None:
+        """Record progress that the position of this rank does not show."""
+        self._beats += 1
 
     def paused(self, seconds: float) -> None:
         """Record how long the job has stood still for that recovery."""
@@ -135,7 +141,7 @@ class Account:
         self.ledger.alive_at = time.time()
         pulse = Pulse(
             attempt=attempt.number,
-            position=position,
+            position=replace(position, beats=position.beats + self._beats),
             began_at=self._began_at,
             tasks=config.num_tasks,
             ranks=len(decision.live),

@@ -254,11 +254,11 @@ class BackgroundThreads:
         listener = self.listener
         return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None)
 
-    def end_checkpoints(self, *, finished: bool) -> None:
+    def end_checkpoints(self, *, finished: bool, was_shut_down: bool = False) -> None:
         """Stop writing checkpoints. If the job has finished, record this in the checkpoint store. Idempotent."""
         checkpointing, self._checkpointing = self._checkpointing, None
         if checkpointing is not None:
-            checkpointing.close(finished=finished)
+            checkpointing.close(finished=finished, was_shut_down=was_shut_down)
 
     def _progress(self) -> Epoch | None:
         """Return the current epoch if this rank shows the progress of the job, else None."""

@@ -83,6 +83,7 @@ class RankControl:
         loss_of_files: Callable[[], Ending | None] = lambda: None,
         on_recovered: Callable[[Recovered], None] = lambda recovered: None,
         on_finishing: Callable[[], None] = lambda: None,
+        on_beat: Callable[[], None] = lambda: None,
     ) -> None:
         self._rank = rank
         self._process = os.getpid()
@@ -101,6 +102,7 @@ class RankControl:
         self._loss_of_files = loss_of_files
         self._close_account = close_account
         self._on_recovered, self._on_finishing = on_recovered, on_finishing
+        self._on_beat = on_beat
         self._interrupted_at: JobPosition | None = None
         self._decision: Decision | None = None
         self._paused: Generation | None = None
@@ -217,6 +219,10 @@ class RankControl:
     def ask_move(self, generation: Generation, move: Move) -> None:
         """Ask for a move that ends a generation."""
         self._sidecar.ask_move(generation, move)
+
+    def beat(self) -> None:
+        """Note that some rank has finished an epoch."""
+        self._on_beat()
 
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""

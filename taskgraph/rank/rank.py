@@ -380,6 +380,7 @@ def _worker(
         loss_of_files=background.directory_watch.ending,
         on_recovered=background.recovered,
         on_finishing=background.finishing,
+        on_beat=background.account.beat,
     )
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
     worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control, handed_over)
@@ -405,7 +406,7 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
 
     if not ending.message:
         control.left()
-        background.end_checkpoints(finished=True)
+        background.end_checkpoints(finished=True, was_shut_down=not worker.ran_out)
     background.watching.close(ending, None if ending.message else control.last_position)
     return ending
 

@@ -19,11 +19,12 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.inventory import NO_END, SnapshotId
+from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.on_commit import CommitCalls
@@ -97,10 +98,6 @@ class Replicas:
         The tasks that this rank runs, by ascending id.
     bindings
         For each of these, the references that lead to its protected arrays; None if it has none.
-    asked
-        The highest exit status that a task has passed to `shutdown`, or `NO_END`.
-    may_ask
-        True until the last epoch has ended: then `shutdown` is no longer allowed.
     has_calls
         True if an `on_commit` call waits for a commit.
     has_delays
@@ -112,7 +109,12 @@ class Replicas:
     """
 
     def __init__(
-        self, definition: JobDefinition, runner: EpochRunner, maker: EndMaker, handed_over: dict[TaskId, HandedOver]
+        self,
+        definition: JobDefinition,
+        runner: EpochRunner,
+        maker: EndMaker,
+        shutdowns: Shutdowns,
+        handed_over: dict[TaskId, HandedOver],
     ) -> None:
         self._definition, self._handed_over = definition, handed_over
         self._runner = runner
@@ -123,8 +125,7 @@ class Replicas:
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
         self.bindings: list[Bindings | None] = []
-        self.asked = NO_END
-        self.may_ask = True
+        self.shutdowns = shutdowns
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
         self._with_calls: set[CommitCalls] = set()
@@ -149,7 +150,7 @@ class Replicas:
             called.
         """
         self.stop_audit()
-        self.asked, self.may_ask = NO_END, True
+        self.shutdowns.adopt(restore.boundary, {snapshot.task for snapshot in restore.snapshots})
         before, self._all, self.primaries = self._kept(restore, snapshots), {}, []
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
@@ -182,6 +183,8 @@ class Replicas:
             replica.context = None
             if known is None and generation:
                 self._call(replica, replica.task.became_backup)
+        for task, late in self.shutdowns.late.items():
+            self._all[task].calls.forget(late.calls_done)
         self._list_primaries()
         if self._audit is not None:
             self.next_audit = self._audit.begin(self.primaries, restore.boundary)
@@ -243,7 +246,7 @@ class Replicas:
                 config.num_tasks,
                 self._definition.linkages,
                 config.seed,
-                self.shutdown,
+                self.shutdowns.ask,
                 self._maker,
                 partial(self._on_commit, replica.calls),
             )
@@ -274,7 +277,7 @@ class Replicas:
         task = self._definition.build(task_id)
         if not isinstance(task, Task):
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
-        framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdown)
+        framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdowns.ask)
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
         replica = self._definition.replica_of(task, framework)
@@ -352,17 +355,6 @@ class Replicas:
         self._runner.caller = None
         return parts
 
-    def shutdown(self, status: int) -> None:
-        """Handle a task's request to end the job."""
-        if isinstance(status, bool) or not isinstance(status, int) or not 0 <= status <= 255:
-            raise UsageError(f"shutdown: status={status!r} is not an integer from 0 to 255")
-        if not self.may_ask:
-            raise UsageError(
-                f"shutdown({status}) was called after the last epoch, when the exit status of the job is decided: "
-                "raise SystemExit(status) instead"
-            )
-        self.asked = max(self.asked, status)
-
     def _on_commit(
         self,
         calls: CommitCalls,
@@ -398,13 +390,26 @@ class Replicas:
         replica = self._all[task]
         if not replica.overrides_committed and not replica.calls:
             return
+        self.shutdowns.callback = task, stop
         for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):
             if replica.calls.is_due(epoch):
                 with _read_only(replica.arrays):
-                    self._call(replica, partial(replica.calls.make_all, epoch, partial(snapshots.note_calls, task)))
+                    self._call(replica, partial(replica.calls.make_all, epoch, partial(self._made, snapshots, task)))
             if replica.overrides_committed:
                 self._call(replica, partial(replica.task.committed, epoch))
+        self.shutdowns.callback = None
         self._note_if_done(replica.calls)
+
+    def _made(self, snapshots: RestoreSource, task: TaskId, calls_done: int) -> None:
+        if task in self.shutdowns.late:
+            self.shutdowns.late[task].calls_done = calls_done
+        else:
+            snapshots.note_calls(task, calls_done)
+
+    def make_last_calls(self, stop: Epoch) -> None:
+        """Make the `on_commit` calls of the epochs below `stop`, in a job that has ended and cannot be resumed."""
+        for replica in self.primaries:
+            self._call(replica, partial(replica.calls.make_all, stop - 1, lambda calls_done: None))
 
     def exit(self, tasks: Iterable[TaskId]) -> dict[TaskId, object]:
         """Call ``exit`` of tasks, as the job is over. Return their results."""

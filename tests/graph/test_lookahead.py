@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -129,3 +132,26 @@ def test_a_lookahead_would_pay_if_even_the_rank_that_waits_least_does_so_in_two_
 def test_a_job_whose_ranks_are_late_in_turns_is_told_of_the_option_once(mpirun, tmp_path):
     done = ahead(mpirun, tmp_path, "turns")
     assert done.stderr.count("give the Job lookahead=") == 1, done
+
+
+def test_slow_epochs_shorten_the_lookahead_to_keep_max_lost_s(mpirun, tmp_path):
+    env = {"TASKGRAPH_LOOKAHEAD": "128", "TASKGRAPH_MAX_LOST_S": "0.5", "TASKGRAPH_FAULTS": "kill rank=1 epoch=60"}
+    arguments = ["--epochs", 64, "--sleep", 0.05]
+    done = mpirun.run(PROGRAMS / "callbacks.py", ranks=2, args=arguments, env=env, cwd=tmp_path, ulfm=True)
+    assert done.stdout == "64\n", done
+    assert int(re.search(r"epochs? (\d+)[\w -]* repeated", done.stderr)[1]) >= 50, done
+
+
+def test_a_rank_that_waits_far_ahead_is_no_hang(tmp_path):
+    command = [sys.executable, "-m", "taskgraph", "run", "-n", "2", "--hang-timeout", "3s", PROGRAMS / "callbacks.py"]
+    done = subprocess.run(
+        [*command, "--epochs", "64", "--sleep", "0.1"],
+        env=os.environ | {"TASKGRAPH_LOOKAHEAD": "128"},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    )
+    assert done.stdout == "64\n"
+    assert "has hung" not in done.stderr

@@ -48,6 +48,7 @@ class Stride:
         """Enter a generation."""
         self.lookahead.adopt(decision)
         self.asked, self.entered = NO_END, -1
+        self.shutdowns = self
 
     def begin(self, start: int) -> None:
         """Begin the stride at a boundary."""

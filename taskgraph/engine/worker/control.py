@@ -67,6 +67,9 @@ class Control(Protocol):
     def ask_move(self, generation: Generation, move: Move) -> None:
         """Ask for a move, or for a repeat. The generation goes on until the move, or a failure, aborts it."""
 
+    def beat(self) -> None:
+        """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
+
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""
 
@@ -111,6 +114,9 @@ class NoControl:
 
     def ask_move(self, generation: Generation, move: Move) -> None:
         """Do nothing: there is only one generation."""
+
+    def beat(self) -> None:
+        """Do nothing."""
 
     def advise(self, text: str) -> None:
         """Do nothing: the times of threads say little."""

@@ -8,6 +8,7 @@ https://github.com/python/cpython/blob/v3.11.7/Include/internal/pycore_dict.h#L1
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from types import CodeType
 
@@ -22,6 +23,7 @@ from taskgraph.engine.worker.control import NAP_S, Control
 from taskgraph.engine.worker.copying import Copying
 from taskgraph.engine.worker.delays import Delays
 from taskgraph.engine.worker.inbox import Inbox
+from taskgraph.engine.worker.long_strides import LongStrides
 from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.engine.worker.pacer import Pacer
 from taskgraph.errors import EpochAborted
@@ -53,7 +55,7 @@ class Epochs:
 
     Attributes
     ----------
-    composing, lookahead, balancing
+    composing, lookahead, long_strides, balancing
         The parts that have messages of their own, which the worker passes to them.
     """
 
@@ -70,6 +72,7 @@ class Epochs:
         copying: Copying,
         inbox: Inbox,
         delays: Delays | None,
+        warn: Callable[[str, str], None],
     ) -> None:
         config = definition.config
         self._rank, self._member, self._replicas, self._runner = rank, member, replicas, runner
@@ -77,6 +80,7 @@ class Epochs:
         self._copying, self._inbox, self._delays = copying, inbox, delays
         self._committer = copying.committer
         self.lookahead = Lookahead(rank, member, replicas, runner, transport, control)
+        self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
         is_timed = definition.needs.composes_graphs and bool(config.watch or config.balance)
         self.balancing = Balancing(
@@ -110,6 +114,7 @@ class Epochs:
         if self._transport is not None:
             self._transport.adopt(decision.generation)
         self.composing.adopt(decision)
+        self.long_strides.adopt(decision)
         self.balancing.adopt(decision)
 
     def restored(self, setup_s: float) -> None:
@@ -197,7 +202,7 @@ class Epochs:
             if pacer is not None:
                 vote = pacer.vote(following)
 
-            if fast_commit is None or self._committer is None or replicas.asked != NO_END or needs_lockstep:
+            if fast_commit is None or self._committer is None or replicas.shutdowns.asked != NO_END or needs_lockstep:
                 break
             if reached is not None or ((replicas.has_calls or replicas.has_delays) and fast_commit.saves_next):
                 # The committer knows only full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack
@@ -219,7 +224,7 @@ class Epochs:
                     self._check_floor()  # user code may take long, and the generation may have ended meanwhile
                 called = until
             epoch = boundary
-        return member.finished(idle, replicas.asked, balance, vote, reached, needs_lockstep)
+        return member.finished(idle, replicas.shutdowns.asked, balance, vote, reached, needs_lockstep)
 
     def _run_stride(self, start: Epoch) -> tuple[int, int, Epoch]:
         """Run the epochs of a stride, and wait until it may be reported.
@@ -231,7 +236,8 @@ class Epochs:
         if not self._control.begins(start, member.committed):
             self._wait_to_begin(start)
         idle = balance = 0
-        owes_commit = self._has_children
+        owes_commit, long_strides = self._has_children, self.long_strides
+        long_strides.begin(start)
         for epoch in range(start, member.strides.after(start)):
             if lookahead.needs_each_epoch and not lookahead.before_epoch(epoch):
                 break
@@ -239,8 +245,11 @@ class Epochs:
                 idle |= 1 << (epoch - start)
             balance += self._balance
             lookahead.reached = epoch + 1
-            if lookahead.needs_each_epoch or replicas.asked != NO_END:
+            if lookahead.needs_each_epoch or replicas.shutdowns.asked != NO_END:
                 lookahead.after_epoch()
+            if time.monotonic() > long_strides.due:
+                self._check_floor()  # a rank that has all its values never waits, and would not notice
+                long_strides.took_long(epoch + 1)
             if owes_commit:
                 owes_commit = self._pass_commit_on()
         if self._inbox.queue or not (member.may_finish and lookahead.may_finish):

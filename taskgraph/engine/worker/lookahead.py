@@ -93,7 +93,7 @@ class Lookahead:
             self._compare_end()
         # In lockstep nobody can be further, so the commit of the epoch carries the request.
         is_lockstep = self._member.strides.is_lockstep(self.reached - 1)
-        self._execute(self.halting.advanced(self._progress, NO_END if is_lockstep else self._replicas.asked))
+        self._execute(self.halting.advanced(self._progress, NO_END if is_lockstep else self._replicas.shutdowns.asked))
 
     @property
     def may_finish(self) -> bool:

@@ -27,7 +27,8 @@ from taskgraph.engine.worker.job_warnings import JobWarnings
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
 from taskgraph.errors import EpochAborted
-from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId
+from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId, tasks_as_text
+from taskgraph.notices import say
 from taskgraph.protocol import halting
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
@@ -41,6 +42,7 @@ from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import HandedOver, Replicas
+from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
@@ -122,7 +124,7 @@ class Worker:
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         ends = ChannelEnds(self._runner, self._messenger, self._collectives, self._delays)
-        self._replicas = Replicas(definition, self._runner, ends, handed_over or {})
+        self._replicas = Replicas(definition, self._runner, ends, Shutdowns(self._warnings.warn), handed_over or {})
         if self._delays is not None:
             self._delays.replicas = self._replicas
         self._definition = definition
@@ -144,6 +146,7 @@ class Worker:
             copying,
             self._inbox,
             self._delays,
+            self._warnings.warn,
         )
         self._executors: Mapping[type, Callable[[Any], RankActions | None]] = {
             do.Send: self._send,
@@ -178,6 +181,14 @@ class Worker:
         Exception
             Only in a job in one process: an error of user code, unchanged.
         """
+        try:
+            return self._run_generations()
+        except JobEnded as ended:
+            if self._definition.needs.composes_graphs and ended.ending.task is not None and not ended.ending.lost:
+                self._settle_calls(max(self._member.committed, ended.ending.epoch or 0))
+            raise
+
+    def _run_generations(self) -> int:
         decision = self._decision
         history = decision.history
         while True:
@@ -205,6 +216,26 @@ class Worker:
                 self._pass_on(ended)
                 raise
             trace.reached("recovery.decided")
+
+    def _settle_calls(self, committed: Epoch) -> None:
+        """Make or name the `on_commit` calls of committed epochs that still wait when an error has ended the job."""
+        waiting = [replica.id for replica in self.primaries if replica.calls.is_due(committed - 1)]
+        if not waiting or self._replicas.shutdowns.callback is not None:  # the error of a call names it
+            return
+        calls = f"the on_commit calls of {tasks_as_text(waiting)} that still wait, up to epoch {committed - 1},"
+        if self._definition.config.checkpoint is not None:  # a resume repeats their epochs, and would make them twice
+            say(f"{calls} are left to the run that resumes from the checkpoint")
+            return
+        say(f"{calls} are made now, as far as the launcher leaves time")
+        try:
+            self._replicas.make_last_calls(committed)
+        except Exception as error:
+            say(f"{calls} were not all made: {type(error).__name__}: {error}")
+
+    @property
+    def ran_out(self) -> bool:
+        """Whether this rank knows that no task has asked for the end of the job, which has finished."""
+        return self._member.ran_out
 
     @property
     def has_results(self) -> bool:
@@ -415,12 +446,15 @@ class Worker:
         self._epochs.composing.explain_mismatch(action.epoch)
 
     def _committed(self, action: do.CallCommitted) -> None:
-        self._replicas.may_ask = self._member.phase is not RankPhase.ENDING
+        if self._member.phase is RankPhase.ENDING:
+            self._replicas.shutdowns.decided = self._member.exit_status
+            if action.stop >= self._member.boundary:  # the end is safe
+                self._replicas.shutdowns.late.clear()
         self._replicas.committed(action.task, action.start, action.stop, self._snapshots)
 
     def _exit(self, action: do.CallExit) -> RankActions:
         self._control.finishing()
-        self._replicas.may_ask = False
+        self._replicas.shutdowns.decided = self._member.exit_status
         if trace.hook is not None:
             tasks = set(action.tasks) - self._results.known.keys()
             exiting = [replica for replica in self._replicas if replica.id in tasks]
@@ -475,6 +509,9 @@ class Worker:
             return
         if kind in halting.TOPICS:
             self._epochs.lookahead.receive(source, kind, data)
+            return
+        if kind is Topic.BEAT:
+            self._epochs.long_strides.beat(source)
             return
         if kind is Topic.TIMES:
             self._epochs.balancing.receive(epoch, data)
