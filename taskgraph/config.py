@@ -146,7 +146,7 @@ class Config:
     max_lost_s: Annotated[float | None, takes.seconds(0.1, 1e9)] = None
     """The [most work that a failure may cost](failures.md#what-a-failure-costs)."""
     strict: Annotated[int, takes.FLAG] = 0
-    """End a [graph](graphs.md#protected-or-not), [`tg.run`](contract.md#protected-or-not) or
+    """End a [graph](graphs.md#protected-or-not), [`tg.run`](loops.md#protected-or-not) or
     [`tg.steps`](steps.md#protected-or-not) that is not protected."""
     list_state: Annotated[int, takes.FLAG, ProgramKind.RUN] = 0
     """Print what is saved."""

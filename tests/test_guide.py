@@ -15,10 +15,11 @@ from taskgraph.config import VALUES
 from tests import scripts
 from tests.pages import ROOT, blocks
 
-LOOPS, GRAPHS, OPTIONS, FROM_MPI4PY, GRAPH_TUTORIAL = (
+LOOPS, GRAPHS, OPTIONS, GRAPH_TUTORIAL = (
     (Path(__file__).resolve().parent.parent / "docs" / name).read_text(encoding="utf-8")
-    for name in ("loops.md", "graphs.md", "options.md", "from-mpi4py.md", "graph-tutorial.md")
+    for name in ("loops.md", "graphs.md", "options.md", "graph-tutorial.md")
 )
+FROM_MPI4PY = LOOPS.partition("\n## From mpi4py\n")[2]
 
 
 def rows(page):
