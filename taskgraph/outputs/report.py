@@ -103,7 +103,7 @@ def tell_of_salvage(paths: Collection[str], journal: FileJournal) -> None:
     """Say where the old content of some files is, which the job does not need."""
     if paths:
         say(
-            f"the code before the loop was repeated, and replaced or removed {listed(paths)}; the old content is in "
+            f"the setup code was repeated, and replaced or removed {listed(paths)}; the old content is in "
             f"{shown(journal.stash.directory)}"
         )
 
