@@ -2,14 +2,13 @@
 
 ::
 
-    <url>/<job>/<boundary>.<run>.<generation>/task-<id>     one file for each task (`checkpoint_file`)
+    <url>/<job>/<boundary>.<run>.<generation>/task-<id>     one file for each task (`taskgraph.checkpoints.file`)
     <url>/<job>/<boundary>.<run>.<generation>/changes-<id>  instead, if it builds on the file of an earlier checkpoint
-    <url>/<job>/<boundary>.<run>.<generation>/digests-<id>  only while the files are written (`checkpoint_sharing`)
+    <url>/<job>/<boundary>.<run>.<generation>/digests-<id>  only during the write (`taskgraph.checkpoints.sharing`)
     <url>/<job>/<boundary>.<run>.<generation>/manifest      put in place last (`taskgraph.protocol.checkpoints`)
     <url>/<job>/finished.<run>                              the job that began with this run has finished
     <url>/<job>/verdict.json                                the result of the last check (`taskgraph.protocol.verdict`)
-    <url>/<job>/live.<run>                                  renewed while the run lives
-    (`taskgraph.protocol.single_run`)
+    <url>/<job>/live.<run>                                  renewed while the run lives (`protocol.single_run`)
 
 A file gets its name only when it is complete: it is renamed, or the store shows an object only after its upload. This
 module uses only names that it has made, and never touches other files of the directory.
@@ -78,7 +77,7 @@ class CheckpointStore:
     Parameters
     ----------
     url
-        A URL for `fsspec`, or a path on this machine (`checkpoint_place`).
+        A URL for `fsspec`, or a path on this machine (`taskgraph.checkpoints.place`).
     job
         The job's name.
     trusting
@@ -400,7 +399,7 @@ class CheckpointStore:
         return is_written
 
     def announce(self, name: Name, first: TaskId, note: bytes) -> None:
-        """Leave a note for other hosts (`checkpoint_sharing`). They may see a part of it, and no crash needs it."""
+        """Leave a note for other hosts (`checkpoints.sharing`). They may see a part of it, and no crash needs it."""
         with self._converted_errors(f"write the digests of task {first} of {name}"):
             with self._create(self._file(name, f"{_DIGESTS}{first}")) as stream:
                 stream.write(note)

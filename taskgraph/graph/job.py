@@ -93,7 +93,6 @@ class Job(BaseJob):
         An option is unknown or out of bounds.
     """
 
-    _runs_ahead = True
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
     _is_main: bool | None = None

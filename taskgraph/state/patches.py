@@ -24,7 +24,7 @@ class When(Enum):
     IMPORT = "Outside of a job"
     JOB = "During a job"
     FAILURE = "From a failure to the end of the job"
-    RESTART = "While the code before a loop is repeated"
+    RESTART = "While setup code is repeated"
 
 
 _ROWS: dict[When, Iterable[str]] = {

@@ -225,7 +225,7 @@ class LoopState:
     def _why_different(self, path: str) -> str:
         """Return why a value may not be the saved one after a restore, and what helps."""
         return (
-            "the code before the loop must do the same each time. If it does, a library has not restored all of its "
+            "the setup code must do the same each time. If it does, a library has not restored all of its "
             "object: keep plain values and make the object in each step, or say how to keep it by tg.register"
         )
 
