@@ -68,7 +68,6 @@ build: $(VENV)/.compiled
 GRAPH_LAUNCHER = $(if $(shell PATH='$(PATH)' mpirun --version | grep 'Open MPI. [5-9]'),$(MPIRUN),taskgraph run -n 4)
 MPIRUN := mpirun --oversubscribe --allow-run-as-root -n 4 python
 
-demo: export OMP_NUM_THREADS := 1
 demo: export OMPI_MCA_mpi_yield_when_idle := 1
 demo: export TASKGRAPH_PROGRESS := off
 demo: build

@@ -71,6 +71,7 @@ _LOADED_AT_ONCE = {
     "taskgraph.graph.job": ("Job",),
     "taskgraph.adapters.libraries": (),  # it offers them
     "taskgraph.state.seeds": (),  # it notes the seeds that the script gives from now on
+    "taskgraph.rank.threads.script_calls": (),  # and the numbers of threads
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.layouts": ("split",),
     "taskgraph.resume.clocks": (),  # it reads the clocks, to recognize the times that the script reads from now on

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import settings
 
 from taskgraph.state import audit
+from taskgraph.system import thread_variables
 from taskgraph.testing import spmd
 from tests import selection
 
@@ -28,6 +29,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Set the markers by which the targets of the Makefile choose their tests."""
     selection.mark(items)
+
+
+@pytest.fixture
+def new_account(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove every variable for threads, from this process and from the jobs that it starts."""
+    monkeypatch.setattr("taskgraph.testing.mpirun.ONE_THREAD", {})
+    for name in (*thread_variables.USUAL, "SLURM_CPUS_PER_TASK"):
+        monkeypatch.delenv(name, raising=False)
 
 
 class Jobs:

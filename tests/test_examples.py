@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.system.thread_variables import USUAL
 from taskgraph.testing import spmd
 from tests import scripts
 from tests.pages import blocks
@@ -29,8 +30,8 @@ GRAPHS_WITH_TWINS = ["logistic", "pagerank"]
 
 def in_one_process(script: Path, *arguments: object) -> str:
     """Run a script without MPI. Return what it prints."""
-    plain = {name: value for name, value in os.environ.items() if not name.startswith("TASKGRAPH_")}
-    environ = plain | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "TASKGRAPH_PROGRESS": "off"}
+    plain = {name: value for name, value in os.environ.items() if not name.startswith(("TASKGRAPH_", *USUAL))}
+    environ = plain | {"PYTHONPATH": str(ROOT), "TASKGRAPH_PROGRESS": "off"}
     command = [sys.executable, script, *arguments]
     done = subprocess.run(list(map(str, command)), env=environ, capture_output=True, text=True, timeout=240)
     errors = re.sub(r"\d+ % of the time goes into .*\n", "", done.stderr)  # this advice depends on the machine's load
@@ -155,9 +156,10 @@ def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
     return directory / name, fault, [line for line in output.splitlines() if not line.startswith("taskgraph: ")]
 
 
+@pytest.mark.usefixtures("new_account")
 def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_shows(tmp_path):
     script, fault, shown = from_readme("relax.py", tmp_path)
-    shares_cores = {"OMPI_MCA_mpi_yield_when_idle": "1", "OMP_NUM_THREADS": "1"}  # with the tests beside this one
+    shares_cores = {"OMPI_MCA_mpi_yield_when_idle": "1"}  # with the tests beside this one
     done = scripts.run(script, ranks=2, faults=fault, env=shares_cores)
     printed = done.stdout.splitlines()
     assert (done.status, list(dict.fromkeys(printed))) == (0, shown), done  # the steps since a snapshot print twice
@@ -176,6 +178,7 @@ def test_the_demo_and_the_test_of_wheels_run_a_program_of_the_readme(path, tmp_p
 
 
 @pytest.mark.essential
+@pytest.mark.usefixtures("new_account")
 def test_the_graph_of_the_readme_survives_its_kill_and_prints_what_the_readme_shows(mpirun, tmp_path):
     script, fault, shown = from_readme("descent.py", tmp_path)
     assert in_one_process(script).splitlines() == killed(mpirun, script, fault).stdout.splitlines() == shown

@@ -47,6 +47,7 @@ requirements:
     - psutil >=5.9
     - pyelftools >=0.31
     - greenlet >=3.1
+    - threadpoolctl >=3.5
     - pyyaml >=6
   run_constraints:
     - taskgraph <0a0  # another project with the same import name

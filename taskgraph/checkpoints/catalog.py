@@ -15,6 +15,7 @@ from taskgraph.ids import Epoch
 from taskgraph.protocol.checkpoints import Manifest, Name, base_for_next, inputs_of, number_of, to_remove
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
+from taskgraph.protocol.numerics import Numerics
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,8 @@ class ResumePoint:
         Checkpoints that have a manifest but are damaged.
     origin
         The `Manifest.origin` of the checkpoints that this run writes.
+    numerics
+        The threads and libraries that `newest` has recorded, until the start replaces them by those of this run.
     """
 
     decision: Decision
@@ -45,6 +48,7 @@ class ResumePoint:
     is_extended: bool = False
     useless: tuple[Name, ...] = ()
     origin: str
+    numerics: Numerics | None = None
 
     @classmethod
     def after(
@@ -59,6 +63,7 @@ class ResumePoint:
             is_extended=is_extended,
             useless=useless,
             origin=origin,
+            numerics=manifest.numerics,
         )
 
     def where(self, url: str | None) -> str:
@@ -143,6 +148,7 @@ class CheckpointCatalog:
             was_shut_down=final and self.was_shut_down,
             after_error=self.is_after_error,
             arguments=self._arguments,
+            numerics=self._resume_point.numerics,
         )
         self.store.complete(manifest)
         self._complete[name] = manifest

@@ -15,6 +15,7 @@ from taskgraph.errors import UsageError
 from taskgraph.system.memory_file import memory_file
 from taskgraph.system.mpi import components_are_set, excluded_components
 from taskgraph.system.mpi_version import Mpi
+from taskgraph.system.thread_variables import SUPPLIED
 
 _NAMES = ("mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.hydra", "mpirun.mpich", "mpiexec.mpich", "mpirun.intel")
 _OPEN_MPI = re.compile(r"\((?:Open MPI|OpenRTE)\) ([\w.]+)")  # OpenRTE: if its name is, for example, mpirun.openmpi
@@ -39,7 +40,8 @@ _SRUN_IN_BLOCKS = re.compile(r"(^| )(-m ?|--distribution[= ])(block|\*)")
 
 # Variables of the user's environment that a job needs on every host. Open MPI forwards only those named with -x.
 _PASSED_ON = re.compile(
-    r"TASKGRAPH_(?!NODE$)\w+|PYTHON\w+|(OMP|OPENBLAS|MKL|NUMEXPR)_NUM_THREADS|VIRTUAL_ENV"
+    r"TASKGRAPH_(?!NODE$)\w+|PYTHON\w+|(OMP|OPENBLAS|GOTO|MKL|BLIS|NUMEXPR|NUMBA)_NUM_THREADS|VIRTUAL_ENV"
+    rf"|{SUPPLIED}|OPENBLAS_CORETYPE|BLIS_ARCH_TYPE|MKL_CBWR|NPY_(DIS|EN)ABLE_CPU_FEATURES|ATEN_CPU_CAPABILITY"
     r"|(AWS|AZURE|FSSPEC)_\w+|GOOGLE_APPLICATION_CREDENTIALS"
     r"|(NCCL|RCCL|GLOO|TORCH|PYTORCH|CUDA|CUBLAS|XLA|JAX|HF)_\w+"
 )
@@ -290,7 +292,7 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
         if where.exceeds_slots and not _PLACES_RANKS.search(option_text):
             words += ["--oversubscribe"]  # Open MPI takes the slots from Slurm, whatever --host says
     elif (where.is_crowded or (is_here and not where.in_slurm)) and not _PLACES_RANKS.search(option_text):
-        # Open MPI may count fewer cores than we do. The option changes nothing if it finds enough.
+        # Open MPI may count fewer cores than we do. With this option, version 5 binds no rank.
         words += ["--oversubscribe"]
     if launcher.survives_ranks and where.hosts > 1:
         words += _KEEP_SILENT_HOSTS

@@ -22,14 +22,16 @@ import json
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
+from taskgraph.protocol.numerics import Numerics
 from taskgraph.protocol.paths import listed
 
 _FORMAT = 3
@@ -106,6 +108,8 @@ class Manifest:
         Whether it was written because an error has ended the job.
     arguments
         The command line of a job without inputs, after the name of its program. None: it was not recorded.
+    numerics
+        The threads and numeric libraries of rank 0. None: they were not recorded.
     """
 
     job: str
@@ -125,6 +129,7 @@ class Manifest:
     was_shut_down: bool = False
     after_error: bool = False
     arguments: tuple[str, ...] | None = None
+    numerics: Numerics | None = None
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -147,6 +152,7 @@ class Manifest:
                 "shut_down": self.was_shut_down,
                 "after_error": self.after_error,
                 "arguments": self.arguments,
+                "numerics": self.numerics and asdict(self.numerics),
             },
             separators=(",", ":"),
         ).encode()
@@ -206,6 +212,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         was_shut_down=bool(fields.get("shut_down")),
         after_error=bool(fields.get("after_error")),
         arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
+        numerics=None if fields.get("numerics") is None else typed_json.convert(Numerics, fields["numerics"]),
     )
 
 

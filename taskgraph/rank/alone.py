@@ -19,12 +19,13 @@ from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.protocol.ending import JobEnded
-from taskgraph.protocol.placement import Layout, assign
+from taskgraph.protocol.placement import assign
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.probes.checked import CheckedCheckpoints
 from taskgraph.rank.probes.injection import refuse_in_one_process
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point_alone
+from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 
@@ -72,6 +73,11 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
     TaskgraphError
         User code called ``sys.exit()`` or ``sys.exit(0)`` in the middle of the job, which would look like success.
     """
+    with closing(JobThreads(definition, None, None)) as threads:
+        return _start(definition, observer, threads)
+
+
+def _start(definition: JobDefinition, observer: Observer, threads: JobThreads) -> int:
     definition.agree(None)
     # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
     config = definition.config = replace(definition.config, protect_every=1)
@@ -81,12 +87,14 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
     layout = assign(config.num_tasks, [HERE], config.backups, config.placement)
     heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
     with nullcontext() if heartbeat is None else closing(heartbeat):
-        return _run(definition, observer, layout, heartbeat)
+        resume_point = threads.settle(find_resume_point_alone(config, layout, heartbeat), observer.advise)
+        return _run(definition, observer, resume_point, heartbeat)
 
 
-def _run(definition: JobDefinition, observer: Observer, layout: Layout, heartbeat: HeartbeatWriter | None) -> int:
+def _run(
+    definition: JobDefinition, observer: Observer, resume_point: ResumePoint, heartbeat: HeartbeatWriter | None
+) -> int:
     config = definition.config
-    resume_point = find_resume_point_alone(config, layout, heartbeat)
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
         compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
         observer.resumes(name, resume_point.where(config.checkpoint))

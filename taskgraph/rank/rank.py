@@ -64,6 +64,7 @@ from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.rank.start.skipped_jobs import note_beginning
+from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
@@ -120,7 +121,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
         return exit_without_mpi(refusal.status)
 
     needs_threads = not (definition.needs.calls_engine or definition.needs.composes_graphs)  # the tasks of tg.run
-    with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_keeper:
+    with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
             communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)
@@ -138,11 +139,12 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             if needs_threads and communicator.size > 1:
                 together(communicator, require_threads)
 
+            threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
             definition.agree(communicator)
             directory, inherited = prepare_host(communicator, definition.config, site)
             until_keeper.close()  # from now on the keeper cleans up
             try:
-                return _run(definition, observer, communicator, site, directory, inherited)
+                return _run(definition, observer, communicator, site, directory, inherited, threads)
             except StartFailed:
                 directory.mark_over()
                 raise
@@ -235,6 +237,7 @@ def _run(
     site: Site,
     directory: HostDir,
     inherited: Mapping[Host, InheritedSnapshots],
+    threads: JobThreads,
 ) -> int:
     """Complete the start on a prepared host, run the job, and return its status."""
     config = definition.config
@@ -258,6 +261,7 @@ def _run(
         placed = placed_by_user(communicator, definition)
         layout = lay_out(config, site, placed.primaries)
         resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat)
+        resume_point = threads.settle(resume_point, observer.advise)
         if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
             own = resume_point.decision.layout.primaries_of(site.rank)
             compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))

@@ -26,6 +26,7 @@ from taskgraph._native.steps import Count
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.ids import Rank, TaskId
+from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.task_state import TaskState
@@ -164,6 +165,7 @@ class Runner:
         return self.innermost is not None
 
     def _run(self) -> None:
+        thread_limit.enter_thread()
         for set_ in self._settings:
             set_()
         self._program.process_wide.begin_thread()

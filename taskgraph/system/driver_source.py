@@ -46,6 +46,13 @@ def shows_option(program: Sequence[str], option: str) -> bool:
     return any(word in (option, variable_of(option)) for word in words)
 
 
+def shows_default(program: Sequence[str], variable: str) -> bool:
+    """Return whether the source of a command sets a variable unless it is set, as ``os.environ.setdefault`` does."""
+    calls = (node for nodes in source_of(program).values() for node in nodes if isinstance(node, ast.Call))
+    defaults = (call for call in calls if getattr(call.func, "attr", "") == "setdefault" and call.args)
+    return any(getattr(call.args[0], "value", None) == variable for call in defaults)
+
+
 def _used_by(program: Sequence[str]) -> set[str]:
     return {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
 

@@ -23,9 +23,11 @@ from typing import Self
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Host, Rank
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import attempt_id_of
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.numerics import Numerics
 from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.relaunch import HostFailure
 from taskgraph.system.files import read_process, write_atomically, write_process
@@ -136,6 +138,24 @@ class SupervisedAttempt:
     def beginnings(self) -> list[str]:
         """Return what the ranks of this machine have given to `began`."""
         return [note for path in self.directory.glob(f"{self._file('began').name}.*") if (note := read_note(path))]
+
+    def computes_with(self, numerics: Numerics, warning: str) -> None:
+        """Record the threads and libraries of this attempt, and its warning about them."""
+        self._write("numerics", typed_json.dumps(numerics).decode())
+        self._write("warning", warning)
+
+    def last_numerics(self) -> Numerics | None:
+        """Return what `computes_with` has recorded last. Only the machine of the supervisor knows it."""
+        return next((typed_json.loads(Numerics, note) for note in self._notes("numerics")), None)
+
+    def has_warned(self, warning: str) -> bool:
+        """Return whether `computes_with` has recorded a warning."""
+        return warning in self._notes("warning")
+
+    def _notes(self, what: str) -> list[str]:
+        """Return what the attempts up to this one have written on a subject, the newest first."""
+        numbers = range(self.number, -1, -1) if self.supervisor() is not None else ()
+        return [note for number in numbers if (note := read_note(replace(self, number=number)._file(what)))]
 
     def arrived(self, position: str) -> None:
         """Record where in its loops a program with `taskgraph.steps` has resumed."""

@@ -28,6 +28,10 @@ def launcher() -> Launcher:
     return find_launcher(built_with(), os.environ)
 
 
+ONE_THREAD = {"OMP_NUM_THREADS": "1"}
+"""There may be more ranks than cores, so numerical libraries get one thread per rank."""
+
+
 def command(ranks: int, program: Sequence[str], *, ulfm: bool = False, flags: Sequence[str] = ()) -> list[str]:
     """Return the command that runs ``python *program`` under MPI.
 
@@ -73,5 +77,4 @@ def environment(environ: Mapping[str, str], tmp: Path) -> dict[str, str]:
     """
     kept = {name: value for name, value in environ.items() if not name.startswith(_FOREIGN)}
     kept.pop("PYTHONUNBUFFERED", None)
-    # There may be more ranks than cores, so numerical libraries get one thread per rank.
-    return {"OMP_NUM_THREADS": "1", "TASKGRAPH_PROGRESS": "off", **kept, "TMPDIR": str(tmp)}
+    return {**ONE_THREAD, "TASKGRAPH_PROGRESS": "off", **kept, "TMPDIR": str(tmp)}

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
+from taskgraph.config import variable_of
 from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
@@ -21,9 +22,10 @@ from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.system import slurm
 from taskgraph.system.cores import count_cores
-from taskgraph.system.driver_source import shows_run, shows_steps
+from taskgraph.system.driver_source import shows_default, shows_run, shows_steps
 from taskgraph.system.mpi_version import built_with
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment
 
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 
@@ -238,6 +240,23 @@ class Launch:
         counts = (self.environ.get(name, "") for name in ("SLURM_CPUS_PER_TASK", "OMP_NUM_THREADS"))
         return max(next((int(count) for count in counts if count.isdecimal()), 1), 1)
 
+    @cached_property
+    def _supplied_threads(self) -> int | None:
+        """The number of threads for every attempt. None: the user or the program sets the variable."""
+        if self.environ.get(OPENMP) or OPENMP in " ".join(self.options) or shows_default(self.program, OPENMP):
+            return None
+        if option := count_in(self.environ.get(variable_of("threads"), "")):
+            return option
+        if self.torch:  # as torchrun does: the other CPUs of a rank are for the workers of its loaders
+            return count_cores(os.sched_getaffinity(0)) if max(self.first.ranks_of.values()) == 1 else 1
+        return count_of_environment(self.environ) or 1
+
+    @property
+    def environ_of_ranks(self) -> dict[str, str]:
+        """The environment of an attempt. Without a number, each unbound rank would start a thread for every core."""
+        count = self._supplied_threads
+        return {**self.environ, **({} if count is None else {OPENMP: str(count), SUPPLIED: str(count)})}
+
     def _exceeds_cores(self, plan: Plan) -> bool:
         """Return whether the ranks of a host need more cores than Slurm has given. It counts each hardware thread."""
         if self.allocation is None:
@@ -325,7 +344,7 @@ class Launch:
         )
         if self.is_on_this_machine:
             where = replace(where, slots={})
-        options, environ = self._listed.others, {**self.environ, "TASKGRAPH_SUPERVISED": ""}
+        options, environ = self._listed.others, {**self.environ_of_ranks, "TASKGRAPH_SUPERVISED": ""}
         program = preloading(self.program, self.environ)
         if self.torch:
             program = as_under_torchrun(program, plan.ranks_of, options, self.relaunches, self.environ)

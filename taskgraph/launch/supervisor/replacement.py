@@ -104,7 +104,9 @@ class Replacement:
         if not pulse.needs.calls_engine and job.job == 0 and _has_memory_for(running):
             attempt = running.attempt.next()
             attempt.hold()
-            self.successor = Running(attempt, plan, self._launch.command(plan, is_again=True), self._launch.environ)
+            self.successor = Running(
+                attempt, plan, self._launch.command(plan, is_again=True), self._launch.environ_of_ranks
+            )
 
     def _offered(self, pulse: Pulse) -> Plan | None:
         """Return the best plan for the hosts that have last answered. A thread asks them, since some may be silent."""

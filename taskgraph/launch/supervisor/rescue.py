@@ -71,6 +71,8 @@ def rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epo
     name = Name(decision.boundary, attempt.attempt_id, decision.generation)
     writers = [_writer(task, decision, specs, held) for task in range(config.num_tasks)]
 
+    numerics = next(filter(None, together(attempt.last_numerics)), None)
+
     def write() -> None:
         store.prepare(name)
         for host, (directory, _) in here.items():
@@ -81,7 +83,7 @@ def rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epo
     def complete() -> None:
         origin = before[0].origin if before else name.run
         catalog = CheckpointCatalog(
-            store, config, name.run, ResumePoint(decision=decision, run=name.run, origin=origin)
+            store, config, name.run, ResumePoint(decision=decision, run=name.run, origin=origin, numerics=numerics)
         )
         catalog.is_after_error = True  # it displaces no other
         sizes = store.sizes(name)

@@ -189,7 +189,7 @@ class Supervisor:
             )
         needs = OF_STEPS if attempt.has_state else OF_TASKS
         command = self._launch.command(plan, is_again=attempt.number > 0, needs=needs)
-        return Running(attempt, plan, command, self._launch.environ)
+        return Running(attempt, plan, command, self._launch.environ_of_ranks)
 
     def _plan(self, attempt: Attempt) -> Plan:
         first, last = self._launch.first, self._running

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.run_loop.hints import Accessors, hints
 
 
 def _limits(module: Any, setter: Any) -> Accessors:
     pools = {one.filepath: one for one in module.ThreadpoolController().lib_controllers}
-    return (
-        lambda: {path: one.num_threads for path, one in pools.items()},
-        lambda numbers: [pools[path].set_num_threads(numbers[path]) for path in pools.keys() & numbers.keys()],
-    )
+
+    def assign(sizes: dict[str, int]) -> None:
+        for path in pools.keys() & sizes.keys():
+            thread_limit.set_own_size(pools[path], sizes[path])
+
+    return lambda: {path: thread_limit.own_size(pool) for path, pool in pools.items()}, assign
 
 
 hints.options["threadpoolctl.threadpool_limits"] = _limits

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import Any
 
 from taskgraph.adapters.libraries.torch import workers
+from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.run_loop.hints import Accessors, hints, option
 from taskgraph.state.adapter import Adapter, add_rule, is_for_steps
 from taskgraph.state.kind import Kind
@@ -32,6 +33,10 @@ def _determinism(module: Any, setter: Any) -> Accessors:
     return torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode
 
 
+def _threads(module: Any, setter: Any) -> Accessors:
+    return partial(thread_limit.own_size, module), partial(thread_limit.set_own_size, module)
+
+
 def _has_workers(cls: type) -> bool:
     return cls is workers.Batches and not is_for_steps()
 
@@ -49,6 +54,7 @@ hints.options |= {
     "torch.set_float32_matmul_precision": option("get_float32_matmul_precision"),
     "torch.set_flush_denormal": lambda _, setter: (lambda: not sys.float_info.min / 2, setter),
     "torch.set_grad_enabled": option("is_grad_enabled"),
-    "torch.set_num_threads": option("get_num_threads"),
+    "torch.set_num_threads": _threads,
+    "torch._C.set_num_threads": _threads,  # the same, if the script took it before `script_calls` wrapped it
     "torch.use_deterministic_algorithms": _determinism,
 }

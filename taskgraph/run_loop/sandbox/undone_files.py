@@ -179,6 +179,8 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
     undone, place = _undone.get(threading.get_ident()), place_of(path)
     if undone is None or not place or place in _made_again or frame_of_program() is None:
         return
+    if place.startswith(("/proc/", "/sys/")):  # the kernel gives these the time at which they were first looked up
+        return
     if is_hidden(place) and not (changes and adds):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     try:
