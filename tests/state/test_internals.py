@@ -13,6 +13,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.state.cached_results import CACHES
 from taskgraph.state.cpython import itertools_fields
+from taskgraph.state.cpython.bytecode import occurrences
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.cpython.sets import SETS
 from taskgraph.state.cpython.trials import BYTECODE, EXCHANGE
@@ -107,3 +108,12 @@ def test_an_iterator_of_itertools_goes_back_to_its_position(name):
     position, expected = position_of(iterator), list(itertools.islice(iterator, 9))
     go_to(iterator, position)
     assert list(itertools.islice(iterator, 9)) == expected
+
+
+def test_an_assignment_to_self_is_recognized_also_if_python_joins_the_two_loads():
+    def method(self, other):
+        self.x = other
+        other.y = self
+        self.z = 1
+
+    assert [one.follows_self for one in occurrences([method.__code__], "STORE_ATTR")] == [True, False, True]

@@ -51,7 +51,10 @@ def occurrences(codes: Iterable[CodeType], *operations: str) -> Iterator[Occurre
             at = 0
             while (at := kinds.find(kind, at + 1)) > 0:
                 before, high = dis.opname[kinds[at - 1]], arguments[at - 1]
-                is_self = before in ("LOAD_FAST", "LOAD_FAST_BORROW") and high == 0 and code.co_varnames[0] == "self"
+                # An instruction that stands for two has the second variable in the low four bits of its argument.
+                variable = high & 15 if before.count("_FAST") == 2 else high
+                is_load = before.endswith(("LOAD_FAST", "LOAD_FAST_BORROW"))
+                is_self = is_load and variable == 0 and code.co_varnames[0] == "self"
                 argument = arguments[at] | (high << 8 if before == "EXTENDED_ARG" else 0)
                 yield Occurrence(code, argument, is_self)
 
