@@ -1,4 +1,4 @@
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar, final
 
 from numpy.typing import NDArray
@@ -6,6 +6,7 @@ from numpy.typing import NDArray
 _T = TypeVar("_T")
 
 def checksum_of_atoms(container: object) -> int: ...
+def checksum_of_items(items: Iterable[object], skipped: Sequence[Container[int]]) -> tuple[int, list[object]]: ...
 def integers_above(container: Iterable[object], least: int) -> list[int]: ...
 
 class SkipsAtoms:

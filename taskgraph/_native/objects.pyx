@@ -9,7 +9,7 @@ from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.object cimport PyObject
 from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
 from libc.stdint cimport uint64_t
-from libc.string cimport memcmp
+from libc.string cimport memcmp, memcpy
 
 from taskgraph._native.blockhash cimport hash_bytes
 
@@ -26,6 +26,9 @@ cdef extern from "Python.h":
     ctypedef struct PyTypeObject:
         PyObject* tp_dict
         Py_ssize_t tp_basicsize
+
+cdef extern from *:
+    void __builtin_prefetch(const void*)
 
 cnp.import_array()
 
@@ -108,6 +111,87 @@ def checksum_of_atoms(container):
             hash += one
         return hash or 1
     return 0
+
+
+cdef bint is_among(object value, tuple tables) except -1:
+    for ids in tables:
+        if <size_t><void*>value in ids:
+            return True
+    return False
+
+
+cdef inline uint64_t of_text(object text) noexcept:
+    """Return a checksum of a string. For a short one, such as a field of a table, `hash_bytes` starts too slowly."""
+    cdef const unsigned char* data = <const unsigned char*>PyUnicode_DATA(text)
+    cdef Py_ssize_t size = PyUnicode_GET_LENGTH(text) * PyUnicode_KIND(text), at
+    cdef uint64_t hash = 13 + size, word = 0
+    if size > 256:
+        return mixed(hash, hash_bytes(data, size))
+    if size < 8:
+        for at in range(size):
+            word = word << 8 | data[at]
+    else:
+        for at in range(0, size - 8, 8):
+            memcpy(&word, data + at, 8)
+            hash = mixed(hash, word)
+        memcpy(&word, data + size - 8, 8)
+    return mixed(hash, word)
+
+
+cdef uint64_t of_nested(object value, Py_ssize_t longest, tuple skipped, list rest) except? 0:
+    """Return a checksum of an atom, or of a container of at most `longest` items. Append anything else to `rest`."""
+    cdef uint64_t hash = 10
+    cdef object kind = type(value)
+    if kind is str:
+        return of_text(value)
+    if kind is not list and kind is not tuple and kind is not dict:
+        hash = of_atom(value, 0)
+        if hash or kind is float:
+            return hash or 11           # NaN
+    elif 0 < longest >= len(value) and not is_among(value, skipped):
+        # The limit shrinks with the depth. That ends cycles, and bounds the work for containers that rows share.
+        longest //= 16
+        if kind is dict:
+            for key, item in (<dict>value).items():
+                hash = mixed(hash, of_nested(key, longest, skipped, rest))
+                hash = mixed(hash, of_nested(item, longest, skipped, rest))
+        else:
+            for item in value:
+                hash = mixed(hash, of_nested(item, longest, skipped, rest))
+        return mixed(hash, kind is dict)
+    rest.append(value)
+    return 12
+
+
+cdef inline void prefetch_rows(list rows, Py_ssize_t at) noexcept:
+    """Load the rows after an index into the CPU's cache. Waiting for their scattered fields takes most of the time."""
+    cdef Py_ssize_t index
+    cdef char* field
+    if at + 8 < len(rows):
+        __builtin_prefetch(PyList_GET_ITEM(rows, at + 8))
+        row = rows[at + 2]
+        if type(row) is list:
+            for index in range(min(PyList_GET_SIZE(row), 32)):
+                field = <char*>PyList_GET_ITEM(row, index)
+                __builtin_prefetch(field)
+                __builtin_prefetch(field + 64)
+
+
+def checksum_of_items(items, skipped):
+    """Return a checksum of the atoms among some items and in their short lists, tuples and dicts, such as rows.
+
+    Also return the objects that it does not cover. These include containers with an id in a table of `skipped`.
+    """
+    cdef uint64_t hash = 9
+    cdef list rest = []
+    cdef tuple tables = tuple(skipped)
+    cdef Py_ssize_t at = 0
+    for item in items:
+        if type(items) is list:
+            prefetch_rows(items, at)
+            at += 1
+        hash = mixed(hash, of_nested(item, 1024, tables, rest))
+    return hash, rest
 
 
 def integers_above(container, long long least):

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
+from taskgraph.checkpoints.beginning import differences
 from taskgraph.checkpoints.candidates import ask, difference
 from taskgraph.checkpoints.place import anchored
 from taskgraph.checkpoints.store import CheckpointStore
@@ -160,7 +161,7 @@ class JobNumber:
         with suppress(TaskgraphError):
             store = self._store(number)
             if saved := ask(store, partial(read, store)):
-                return saved == own
+                return not differences(own, saved)
         return number == self._position
 
     def _name(self, number: int) -> str:

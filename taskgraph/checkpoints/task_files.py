@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from taskgraph.checkpoints.beginning import differences
 from taskgraph.checkpoints.file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
@@ -42,7 +43,7 @@ class TaskFiles:
     def declare(self, replica: Replica) -> None:
         """Remember the names and types of a task's protected state: its snapshots do not contain them."""
         self._parts[replica.id] = describe(replica.state)
-        self._began[replica.id] = replica.began
+        self._began[replica.id] = dict(replica.began)
 
     def prepare(self, name: Name) -> None:
         """Get ready to write files of a checkpoint."""
@@ -142,8 +143,6 @@ class CheckpointReader:
             The task protects other state than the checkpoint contains.
         """
         head, strings = self._store.patiently(lambda: self._read(name, replica))
-        if head.began and not self._has_warned:
-            self._compare_beginnings(name, replica, dict(head.began))
         if WAITING not in head.parts:
             strings.insert(len(replica.saved), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
@@ -153,7 +152,7 @@ class CheckpointReader:
 
     def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
         """Warn, once for a host, if the task began otherwise in the job that wrote the checkpoint."""
-        differing = [f"self.{key}" for key in {**saved, **replica.began} if saved.get(key) != replica.began.get(key)]
+        differing = differences(replica.began, saved)
         self._has_warned = bool(differing)
         if differing and is_first_on_host(f"{self._store.job} {name}"):
             log.warning(
@@ -175,6 +174,8 @@ class CheckpointReader:
         with self._store.open_task(self._manifest, template_of(replica.id, self._manifest.num_tasks)) as reader:
             head = reader.head
             _compare(name, replica, head)
+            if head.began and not self._has_warned:
+                self._compare_beginnings(name, replica, dict(head.began))
             if head.num_tasks != self._num_tasks:  # a loop on other ranks reads by itself what it needs
                 return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING]
             arrays = [memory_of(array) for array in replica.arrays]

@@ -102,7 +102,7 @@ class AttributeWatch:
     def __init__(self, owner: object, names: Iterable[str], on_access: OnAccess) -> None:
         self._owner, self._cls = owner, type(owner)
         with _lock:
-            self._names = [name for name in names if _can_watch(self._cls, name)]
+            self._names = {name for name in names if _can_watch(self._cls, name)}
             for name in self._names:
                 if not _users[self._cls, name]:
                     setattr(self._cls, name, _Spy(self._cls, name))
@@ -111,9 +111,15 @@ class AttributeWatch:
 
     def close(self) -> None:
         """Stop watching, and leave the class as it was."""
+        _callbacks.pop(id(self._owner), None)
+        for name in list(self._names):
+            self.drop(name)
+
+    def drop(self, name: str) -> None:
+        """Stop watching one attribute."""
         with _lock:
-            _callbacks.pop(id(self._owner), None)
-            for name in self._names:
+            if name in self._names:
+                self._names.remove(name)
                 _users[self._cls, name] -= 1
                 if not _users[self._cls, name]:
                     del _users[self._cls, name]

@@ -1,6 +1,8 @@
 """Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and print the findings.
 
-Each rank looks at its own tasks, and waits for no other.
+Each rank looks at its own tasks, and waits for no other. A *scan* finds the changed attributes of one task, which are
+then watched until their first use. All tasks take turns, as often as the time allows. What the tasks share is compared
+around single epochs, which become rarer.
 """
 
 from __future__ import annotations
@@ -9,21 +11,24 @@ import logging
 import math
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import numpy as np
 
 from taskgraph.errors import UsageError
-from taskgraph.graph.carried import CarriedValues, Doubt
-from taskgraph.graph.first_epoch import FirstEpochCheck
+from taskgraph.graph.beginning import beginning_of
+from taskgraph.graph.carried import CarriedValues, Doubt, LossCause
+from taskgraph.graph.driver import DriverVariables, changed_by_init
+from taskgraph.graph.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.imports import around_imports
-from taskgraph.graph.init_comparison import InitComparison
+from taskgraph.graph.init_comparison import AttributeDifference, InitComparison
 from taskgraph.graph.objects import ProtectedObjects, roots_of
+from taskgraph.graph.protected_twice import ProtectedTwice
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.shared_values import SharedValues
-from taskgraph.graph.task_digests import TaskDigests, digests_of
+from taskgraph.graph.task_digests import Digests, TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.protocol.paths import differing
@@ -31,6 +36,8 @@ from taskgraph.snapshots.definition import Board, JobDefinition
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.audit import versions_read
+from taskgraph.state.contents import Cache
 from taskgraph.state.gaps import Gap
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context
@@ -40,11 +47,15 @@ from taskgraph.tasks.task import Task
 log = logging.getLogger(__name__)
 
 FIRST_EPOCHS = 3
-"""So many epochs after the first one are watched, whatever that costs."""
+"""The number of epochs after the first one that are watched, whatever that costs."""
 FIRST_TASKS = 16
-"""A rank looks at so many of its tasks of each class, and then at the 32nd, the 64th, and so on."""
-TIME_SHARE = 0.005
-"""Later looks take at most this share of the time."""
+"""The number of tasks of each class that are scanned before each watched epoch."""
+TIME_SHARE, SCAN_SHARE = 0.002, 0.008
+"""The shares of the time for later watched epochs, and for scans."""
+SCAN_EVERY_S = 0.01
+"""The shortest interval between two rounds of scans."""
+MAX_EPOCHS_UNSEEN = 1000
+"""The clock is read at least this often, since epochs may become slower."""
 MAX_FINDINGS = 8
 
 
@@ -55,6 +66,14 @@ def next_look(epochs: int, running_s: float, cost_s: float) -> int:
     """
     affordable = cost_s / TIME_SHARE * epochs / max(running_s, 1e-9)
     return epochs + max(epochs // 2, math.ceil(affordable), 1)
+
+
+def _drawn(sources: Sequence[str]) -> LossCause:
+    remedy = (
+        "After a failure the task would have other values. Draw from np.random.default_rng(framework.task_id), or for "
+        "the global generators give the Job random_streams=True"
+    )
+    return LossCause(f"different each time that init runs, because init draws from {' and '.join(sources)}", remedy)
 
 
 class GraphAudit:
@@ -71,29 +90,36 @@ class GraphAudit:
         self._variables = variables
         self._generators: SharedGenerators | None = None
         self._shared = SharedValues(())
-        has_backups = definition.config.backups > 0
-        self._inits = None if board is None else InitComparison(board, has_backups=has_backups)
+        self._board, self._driver = board, DriverVariables(variables, definition.build)
+        self._inits = None if board is None else InitComparison(board)
+        self._protected_twice = ProtectedTwice(self._driver, board)
         self._builds = 0
-        self._unrepeatable: dict[type, tuple[dict[str, set[str]], str]] = {}
-        self._tasks: dict[TaskId, tuple[Replica, CarriedValues]] = {}
+        self._read_by_builds: Cache = {}
+        self._unrepeatable: dict[type, tuple[dict[str, set[str]], LossCause]] = {}
+        self._tasks: dict[TaskId, CarriedValues] = {}
+        self._first_tasks: list[CarriedValues] = []
+        self._turns = deque[CarriedValues]()
+        self._with_news: set[TaskId] = set()
         self._said: set[object] = set()
         self._findings: list[Gap] = []
         self.reasons: tuple[str, ...] = ()
-        self._is_broken = self._is_watching = False
+        self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
+        self._next_watched = self._looked_at_boundary = 0
+        self._looked_at = self._credit_s = 0.0
 
     def build(self, make: Callable[[], Replica]) -> Replica:
-        """Build a task. If that draws random numbers which may differ elsewhere, find out what depends on them."""
+        """Build a task, and digest its data. If it draws random numbers, find out what depends on them."""
         self._builds += 1
         generators, unseeded = None, seeds.unseeded_generators()
         if self._builds <= FIRST_TASKS:
             with self._harmless():
                 generators = self._shared_generators()
-        replica = make()
+        with versions_read() as files:
+            replica = make()
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
-            if self._inits is not None:
-                self._inits.built(replica)
+            self._digest(replica, files)
             if isinstance(replica.objects, ProtectedObjects) and self._builds <= FIRST_TASKS:
                 for gap in replica.objects.gaps():
                     self._note(gap.subject, gap)
@@ -102,29 +128,22 @@ class GraphAudit:
                 if seeds.unseeded_generators() != unseeded:
                     sources.append("a generator without a seed")
                 if sources:
-                    with generators.preserved():
-                        self._unrepeatable[type(replica.task)] = self._build_again(replica), " and ".join(sources)
+                    self._unrepeatable[type(replica.task)] = self._build_again(replica, generators), _drawn(sources)
         return replica
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
         self.close()
-        self._boundary, self._began = boundary, time.perf_counter()
-        known, self._tasks = self._tasks, {}
+        self._read_by_builds.clear()
+        self._boundary = self._next_watched = self._looked_at_boundary = boundary
         with self._harmless():
             self._generators = self._shared_generators()
             around_imports(self._generators.overlooked)  # a module may draw while it is imported
             self._shared = SharedValues(primaries)
-            counts = Counter[type]()
-            for replica in primaries:
-                cls = type(replica.task)
-                counts[cls] += 1
-                if replica.id in known and known[replica.id][0] is replica:
-                    self._tasks[replica.id] = known[replica.id]
-                elif counts[cls] <= FIRST_TASKS or counts[cls].bit_count() == 1:
-                    unrepeatable, source = self._unrepeatable.get(cls, ({}, ""))
-                    carried = CarriedValues(replica, digests_of(replica), unrepeatable, source)
-                    self._tasks[replica.id] = replica, carried
+            self._protected_twice.begin(primaries)
+            self._compare_with_earlier_ranks(self._adopt(primaries))
+        self._has_begun = True
+        self._began = self._looked_at = time.perf_counter()
         self._report()
         return boundary
 
@@ -144,35 +163,39 @@ class GraphAudit:
         UsageError
             A task has replaced a protected object, or composed a generator; or the job is not protected, and strict.
         """
-        began, epochs = time.perf_counter(), epoch + 1 - self._boundary
-        for replica, _ in self._tasks.values():
-            if isinstance(replica.objects, ProtectedObjects):
-                replica.objects.check_names()
-            assert replica.context is not None
-            for processor in replica.context.composed():  # compiled code accepts a new function at a known place
-                refuse_if_suspending(processor.compute)
-        watches_next = epochs <= FIRST_EPOCHS or not self._is_watching
+        now, began = time.perf_counter(), time.thread_time()
+        epoch_s = (now - self._looked_at) / max(epoch + 1 - self._looked_at_boundary, 1)
+        self._credit_s += SCAN_SHARE * (now - self._looked_at)
+        self._looked_at, self._looked_at_boundary = now, epoch + 1
         with self._harmless():
-            self._look_at_generators()
-            self._look_at_other_ranks()
-            for gap in self._shared.findings():
-                self._note(gap.subject, gap)
-            for replica, carried in self._tasks.values():
-                for name, finding in carried.findings():
-                    self._note((type(replica.task), name, type(finding)), finding)
-                self._cost_s += carried.watching_s
-                carried.watching_s = 0.0
-                if watches_next:
-                    carried.watch()
-        self._is_watching = watches_next
+            self._collect_news()
+        if epoch >= self._next_watched:
+            self._next_watched = self._look_at_epoch(epoch)
+        else:
+            with self._harmless():
+                self._scan_in_turns(began)
         self._report()
-        self._cost_s += time.perf_counter() - began
         if self._is_broken:
             return sys.maxsize
-        if watches_next:
-            return epoch + 1
-        cost_s, self._cost_s = self._cost_s, 0.0
-        return self._boundary + next_look(epochs, began - self._began, cost_s) - 1
+        pause_s = max(-self._credit_s / SCAN_SHARE, SCAN_EVERY_S)
+        return min(self._next_watched, epoch + min(math.ceil(pause_s / max(epoch_s, 1e-9)), MAX_EPOCHS_UNSEEN))
+
+    def last_look(self) -> None:
+        """Look at the tasks after the last epoch, and go on watching them during ``exit``."""
+        if not self._is_broken:
+            with self._harmless():
+                self._look_at_protected()
+                if self._board is not None and self._protected_twice.awaits_answers:
+                    self._board.wait()
+                    self._look_at_protected()
+                self._scan(one for one in self._tasks.values() if read_after_epochs(one.replica.task))
+        self.report()
+
+    def report(self) -> None:
+        """Report what watching has found since the last look."""
+        with self._harmless():
+            self._collect_findings()
+        self._report()
 
     def add_finding(self, subject: str, why: str, remedy: str) -> None:
         """Report state that the engine has found not to be protected."""
@@ -183,18 +206,44 @@ class GraphAudit:
         """Stop watching the tasks."""
         self._is_watching = False
         around_imports(None)
-        for _, carried in self._tasks.values():
+        for carried in self._tasks.values():
             carried.stop_watching()
+
+    # ---- new tasks ----
+
+    def _digest(self, replica: Replica, files: Mapping[str, int]) -> None:
+        """Compute the complete digests of a task, if a later copy of it may be compared with them."""
+        config, cache = self._definition.config, self._read_by_builds
+        load_adapters()
+        # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
+        if config.checkpoint is not None or config.supervised is not None:
+            replica.began = beginning_of(self._definition, replica.id, replica.task, files, cache)
+        if self._inits is not None:
+            self._inits.built(replica.id, digests_of(replica, complete=True).of_unprotected(cache), files)
 
     def _shared_generators(self) -> SharedGenerators:
         load_adapters()
         return SharedGenerators(self._variables, with_libraries=not self._definition.config.random_streams)
 
-    def _build_again(self, replica: Replica) -> dict[str, set[str]]:
+    def _build_again(self, replica: Replica, generators: SharedGenerators) -> dict[str, set[str]]:
         """Return the paths within each attribute that differ in a second copy of a task.
 
         A draw alone proves nothing: `init` may have seeded the generator first, or protect what it has drawn.
         """
+        own = digests_of(replica, complete=True)
+        first, of_driver = own.of_all(), self._driver.digests()
+        with generators.preserved():
+            second = self._digests_of_copy(replica) or first
+        own_changes = [f"self.{name} of task {replica.id}" for name in differing(first, own.of_all())]
+        if changes := self._driver.changed_since(of_driver) or own_changes:
+            gap = changed_by_init(changes, "because it draws random numbers")
+            if own_changes:
+                self._note(gap.subject, gap)
+            else:  # it may be a mere counter, or a list of the tasks
+                say(str(gap))
+        return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
+
+    def _digests_of_copy(self, replica: Replica) -> dict[str, Digests]:
         task = self._definition.build(replica.id)
         if task is replica.task or not isinstance(task, Task):
             return {}
@@ -206,16 +255,125 @@ class GraphAudit:
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]
         objects = roots_of(framework.take_objects())
-        first, second = digests_of(replica).of_all(), TaskDigests(task, arrays, objects).of_all()
-        return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
+        return TaskDigests(task, arrays, objects, complete=True).of_all()
 
-    def _look_at_other_ranks(self) -> None:
-        for cls, paths in () if self._inits is None else self._inits.differences():
-            known, source = self._unrepeatable.get(cls, ({}, ""))
-            self._unrepeatable[cls] = paths | known, source
-            for replica, carried in self._tasks.values():
-                if type(replica.task) is cls:
-                    carried.add_unrepeatable(paths)
+    def _adopt(self, primaries: Sequence[Replica]) -> set[TaskId]:
+        """Scan the tasks that have survived, and take note of the others. Return the latter."""
+        known, self._tasks, self._first_tasks = self._tasks, {}, []
+        new, counts, cache = set(), Counter[type](), Cache()
+        for replica in primaries:
+            carried, cls = known.get(replica.id), type(replica.task)
+            if carried is None or carried.replica is not replica:
+                carried = CarriedValues(replica, self._boundary, cache, self._on_news)
+                new.add(replica.id)
+                if cls in self._unrepeatable:
+                    drawn, cause = self._unrepeatable[cls]
+                    for name, paths in drawn.items():
+                        carried.add_difference(name, paths, cause)
+            else:
+                carried.watch(self._boundary, cache)
+            self._tasks[replica.id] = carried
+            counts[cls] += 1
+            if counts[cls] <= FIRST_TASKS:
+                self._first_tasks.append(carried)
+        self._turns = deque(self._tasks.values())
+        return new
+
+    def _compare_with_earlier_ranks(self, tasks: set[TaskId]) -> None:
+        """Exchange the notes on new tasks before their first epoch, which may read a difference, or crash."""
+        if self._inits is None or self._board is None:
+            return
+        if not self._has_begun:
+            self._inits.post()
+            if self._boundary:
+                self._watch_differences(self._inits.since_relaunch(tasks, self._boundary))
+        if tasks and (self._has_begun or self._definition.config.backups):
+            self._inits.ask(tasks, self._boundary)
+        if tasks:
+            self._board.wait()
+        self._watch_differences(self._inits.differences())
+
+    def _watch_differences(self, differences: Iterable[AttributeDifference]) -> None:
+        different = {}
+        for task, name, paths, cause in differences:
+            if task in self._tasks:
+                different[task] = self._tasks[task]
+                different[task].add_difference(name, paths, cause)
+        self._scan(different.values())
+
+    # ---- scans ----
+
+    def _scan(self, tasks: Iterable[CarriedValues]) -> None:
+        cache = Cache()
+        for carried in tasks:
+            carried.watch(self._looked_at_boundary, cache)
+
+    def _scan_in_turns(self, began: float) -> None:
+        """Scan each task at most once, until the CPU time since `began` has used up the credit."""
+        cache = Cache()
+        for _ in range(len(self._turns)):
+            if self._credit_s <= 0:
+                break
+            carried = self._turns[0]
+            self._turns.rotate(-1)
+            carried.watch(self._looked_at_boundary, cache)
+            if carried is self._first_tasks[0]:  # once in each round
+                self._look_at_protected()
+            now = time.thread_time()
+            self._credit_s, began = self._credit_s - (now - began), now
+
+    def _on_news(self, task: TaskId, cost_s: float) -> None:
+        self._with_news.add(task)
+        self._credit_s -= cost_s
+
+    def _collect_findings(self) -> list[CarriedValues]:
+        """Note the findings of the tasks that have news, and return these."""
+        news, self._with_news = self._with_news, set()
+        tasks = [self._tasks[task] for task in sorted(news) if task in self._tasks]
+        for carried in tasks:
+            for name, finding in carried.findings():
+                self._note((type(carried.replica.task), name, type(finding)), finding)
+        return tasks
+
+    def _collect_news(self) -> None:
+        tasks = self._collect_findings()
+        if self._inits is not None:
+            for carried in tasks:
+                self._inits.note_unused(carried.replica.id, carried.unused())
+            self._inits.post()
+            self._watch_differences(self._inits.differences())
+
+    # ---- watched epochs ----
+
+    def _look_at_epoch(self, epoch: Epoch) -> Epoch:
+        """Look at the tasks before or after a watched epoch. Return the epoch after which to do so again."""
+        began, epochs = time.perf_counter(), epoch + 1 - self._boundary
+        tasks = self._tasks.values() if epochs == 1 else self._first_tasks
+        for replica in (carried.replica for carried in self._first_tasks):
+            if isinstance(replica.objects, ProtectedObjects):
+                replica.objects.check_names()
+            assert replica.context is not None
+            for processor in replica.context.composed():  # compiled code accepts a new function at a known place
+                refuse_if_suspending(processor.compute)
+        self._is_watching = epochs <= FIRST_EPOCHS or not self._is_watching
+        with self._harmless():
+            self._look_at_generators()
+            self._look_at_protected()
+            for gap in self._shared.findings():
+                self._note(gap.subject, gap)
+            if self._is_watching:
+                self._scan(tasks)
+            elif self._inits is not None:
+                self._inits.ask_again()
+        self._cost_s += time.perf_counter() - began
+        if self._is_watching:
+            return epoch + 1
+        cost_s, self._cost_s = self._cost_s, 0.0
+        return self._boundary + next_look(epochs, began - self._began, cost_s) - 1
+
+    def _look_at_protected(self) -> None:
+        for gap in self._protected_twice.findings():
+            self._note(gap.subject, gap)
 
     def _look_at_generators(self) -> None:
         if self._generators is None:
@@ -224,7 +382,7 @@ class GraphAudit:
             generator = self._generators.of_program.get(name)
             if generator is None:
                 remedy = "Give the Job random_streams=True, or draw from ctx.rng"
-            elif any(carried.digests.is_protected(generator) for _, carried in self._tasks.values()):
+            elif any(carried.digests.is_protected(generator) for carried in self._tasks.values()):
                 continue
             else:
                 remedy = "Draw from ctx.rng"
@@ -233,6 +391,8 @@ class GraphAudit:
                 "result depends on the number of processes, and differs after a failure"
             )
             self._note(name, Gap(name, why, remedy))
+
+    # ---- findings ----
 
     def _note(self, key: object, finding: Gap | Doubt) -> None:
         if key not in self._said and len(self._said) < MAX_FINDINGS:

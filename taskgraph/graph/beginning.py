@@ -2,43 +2,102 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Mapping
+from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
-from taskgraph.graph.audit import FIRST_TASKS
+import numpy as np
+
+from taskgraph.checkpoints.beginning import FILE, LINKAGES, TaskBeginning
+from taskgraph.checkpoints.same_name import JobNumber
+from taskgraph.config import Config
+from taskgraph.graph.attribute_watch import attributes_of_task
+from taskgraph.graph.driver import DriverVariables, changed_by_init
 from taskgraph.graph.shared_generators import SharedGenerators
-from taskgraph.graph.task_digests import TaskDigests
+from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.ids import TaskId
-from taskgraph.snapshots.definition import JobDefinition
-from taskgraph.state.adapter import load_adapters
+from taskgraph.notices import say
+from taskgraph.snapshots.definition import Conclude, JobDefinition
+from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
+from taskgraph.state.attributes import lasting_attributes
+from taskgraph.state.contents import Cache
 from taskgraph.state.digest import checksum
+from taskgraph.state.entries import Shortcuts, Slot, entries_of
+from taskgraph.state.kinds import size_of_data
 from taskgraph.tasks.framework import Framework
+from taskgraph.tasks.own_context import set_context
 from taskgraph.tasks.task import Task
 
+_LINKED_EPOCHS = 3
+"""The neighbors in this many epochs stand for a linkage."""
 
-def beginning_of(task: Task) -> dict[str, int]:
-    """Return a checksum of each attribute of a task whose `init` has just returned, and one of its class."""
-    found = {"__class__": checksum(type(task).__qualname__)}
-    with suppress(Exception):  # it reads objects of any library, which the job itself may never save
+
+def beginning_of(
+    definition: JobDefinition, task_id: TaskId, task: Task, files: Mapping[str, int], cache: Cache
+) -> TaskBeginning:
+    """Return the beginning of a task whose `init` has just returned, given the versions of the files it has read."""
+    neighbors = []
+    for name, linkage in sorted(definition.linkages.items()):
+        with suppress(Exception):  # the epoch that uses the linkage reports its error
+            for epoch in range(_LINKED_EPOCHS):
+                neighbors.append((name, list(map(int, linkage(task_id, definition.config.num_tasks, epoch)))))
+    found = _by_attribute(task, TaskDigests(task, (), (), complete=True).of_all(cache))
+    found |= {LINKAGES: checksum(neighbors)} | {FILE + path: version for path, version in files.items()}
+    return TaskBeginning(found, partial(_sampled_beginning, task))
+
+
+def choose_checkpoints(
+    number: JobNumber, definition: JobDefinition, variables: Mapping[str, object], share: slice, conclude: Conclude
+) -> Config:
+    """Call `JobNumber.choose` with tasks that are built only for it. The driver's generators stay as they are."""
+    driver, before = DriverVariables(variables, definition.build), dict[str, Digests]()
+
+    def beginning_of_copy(task_id: TaskId) -> Mapping[str, int]:
         load_adapters()
-        found |= {name: checksum(sorted(one.items())) for name, one in TaskDigests(task, (), ()).of_all().items()}
-    return found
+        # The job builds the task again, and then reports an error with the task and the traceback.
+        with SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
+            before.update(before or driver.digests())
+            if isinstance(task := definition.build(task_id), Task):
+                framework = Framework(task_id, definition.config.num_tasks, True, lambda status: None)
+                set_context(task, framework.outside_epoch)
+                definition.wrap(task_id, task).init(framework)
+                load_adapters()
+                return beginning_of(definition, task_id, task, {}, {})
+        return {}
+
+    config = number.choose(beginning_of_copy, share, conclude)
+    if before and (changed := driver.changed_since(before)):
+        say(str(changed_by_init(changed, "to find the job's checkpoints")))
+    return config
 
 
-def of_first_tasks() -> Callable[[Task], dict[str, int]]:
-    """Return `beginning_of` for the first few tasks that it gets. It takes no time for the others, and is empty."""
-    count = itertools.count()
-    return lambda task: beginning_of(task) if next(count) < FIRST_TASKS else {}
+def _by_attribute(task: Task, digests: Mapping[str, Digests]) -> dict[str, int]:
+    attributes = {name: checksum(sorted(one.items())) for name, one in digests.items()}
+    return {"__class__": checksum(type(task).__qualname__)} | attributes
 
 
-def beginning_of_copy(definition: JobDefinition, variables: Mapping[str, object], task_id: TaskId) -> dict[str, int]:
-    """Build a task only to return `beginning_of`. The generators among the program's `variables` stay as they are."""
-    load_adapters()
-    # The job builds the task again, and then reports an error with the task and the traceback.
-    with SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
-        if isinstance(task := definition.build(task_id), Task):
-            framework = Framework(task_id, definition.config.num_tasks, True, lambda status: None)
-            definition.wrap(task_id, task).init(framework)
-            return beginning_of(task)
-    return {}
+# ---- the digests in checkpoints of the first release, whose rules and limits must not change ----
+
+
+def _sampled_beginning(task: Task) -> dict[str, int]:
+    shortcuts, digests = Shortcuts(_sampled_summary, lasting_attributes, 10_000), {}
+    for name, value in attributes_of_task(task).items():
+        entries = entries_of([Slot("", value)], {}, shortcuts=shortcuts)
+        digests[name] = {path: entry.digest for path, entry in entries.items()}
+    return _by_attribute(task, digests)
+
+
+def _sampled_summary(value: Any) -> int | None:
+    if id(value) in SCRATCH_OBJECTS or isinstance(value, Task | Future | np.memmap):
+        return 0
+    if is_output(value):
+        return checksum(value.tell())
+    if isinstance(value, list | tuple | dict | set | deque) and len(value) > 10_000:
+        return len(value)
+    if size_of_data(value) > 16 << 20:
+        array = numbers_of(value)
+        return 0 if array is None else checksum(array.flat[:: array.size // 4096 | 1])
+    return None

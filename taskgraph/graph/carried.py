@@ -1,17 +1,17 @@
 """Find the unprotected attributes by which a task carries a value from one epoch into a later one.
 
 A failure gives each attribute the value that it had after `init`. That matters only if epochs have changed the
-attribute, and a later epoch reads it before it overwrites it. Checksums show the first, and watching one epoch shows
-the second.
+attribute, and a later epoch reads it before it overwrites it. Checksums show the first, and watching the attribute
+until its first use shows the second.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from types import FrameType, MethodType
+from types import CodeType, FrameType
 from typing import NamedTuple
 
 import numpy as np
@@ -19,14 +19,33 @@ import numpy as np
 from taskgraph.graph.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.graph.calls import followed
 from taskgraph.graph.first_epoch import read_after_epochs
-from taskgraph.graph.task_digests import Digests, TaskDigests
-from taskgraph.ids import TaskId
-from taskgraph.protocol.paths import differing
+from taskgraph.graph.task_digests import digests_of
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.paths import differing, is_within
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.attributes import ATOMS
+from taskgraph.state.contents import Cache
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
+from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
+
+Unused = Mapping[str, tuple[Epoch, list[str]]]
+"""Changed attributes that await their first use, each with the last boundary without the change, and the paths."""
+
+_Load = tuple[str, CodeType, int]
+"""An attribute, and the code and offset of an instruction that loads it."""
+_MAX_UNUSED_PATHS = 100
+
+
+class LossCause(NamedTuple):
+    """Why an attribute has another value after a failure, and what to do about it, as in a `Gap`."""
+
+    why: str
+    remedy: str
+
+
+CARRIED = LossCause("carried from one epoch into a later one, and a failure would reset it", "")
 
 
 class Doubt(NamedTuple):
@@ -48,49 +67,68 @@ class CarriedValues:
 
     Parameters
     ----------
-    unrepeatable
-        The paths within each attribute that `init` sets to other values each time.
-    source
-        The generators of random numbers that `init` draws these from; empty if it has drawn from none.
+    on_news
+        Called with the task's id and the seconds that watching has just taken. There may be `findings` then.
 
     Attributes
     ----------
     digests
         Knows what is protected.
-    watching_s
-        The time that watching has added to the epochs.
     """
 
     def __init__(
-        self, replica: Replica, digests: TaskDigests, unrepeatable: Mapping[str, set[str]], source: str
+        self, replica: Replica, boundary: Epoch, cache: Cache, on_news: Callable[[TaskId, float], None]
     ) -> None:
-        self._id, self._task = replica.id, replica.task
-        self.digests = digests
-        self._unrepeatable, self._source = unrepeatable, source
+        self.replica, self.digests = replica, digests_of(replica)
+        self._id, self._task, self._on_news = replica.id, replica.task, on_news
         self._saved = [saved for saved in replica.saved if saved.objects is None]
-        digests.add_protected(saved.save for saved in self._saved)  # what a closure or a method of a model refers to
-        self._first = digests.of_all()
+        if self._saved:  # what a closure or a method of a model refers to
+            self.digests.add_protected(saved.save for saved in self._saved)
+        self._first = self._at_boundary = self.digests.of_all(cache)
+        self._boundary = boundary
         # What these functions name, they may compute anew from the protected state.
-        restoring = (self._task.became_primary, *(saved.load for saved in self._saved))
-        self._ignored = {name for function in restoring for name in _names_in(function)}
-        self._at_boundary: dict[str, Digests] = {}
+        self._ignored = _names_in((self._task.became_primary, *(saved.load for saved in self._saved)), type(self._task))
+        self._differences: dict[str, tuple[set[str], LossCause]] = {}
+        self._unchanged_at: dict[str, Epoch] = {}
+        self._unused: dict[str, tuple[Epoch, list[str]]] = {}
+        self._ever_unused: set[str] = set()
         self._stale: dict[str, set[str]] = {}
         self._read: set[str] = set()
         self._doubted: set[str] = set()
+        self._seen_loads: set[_Load] = set()
+        self._written_before: dict[_Load, set[str]] = {}
         self._watch: AttributeWatch | None = None
-        self.watching_s = 0.0
 
-    def add_unrepeatable(self, unrepeatable: Mapping[str, set[str]]) -> None:
-        """Note more paths that `init` sets to other values each time."""
-        self._unrepeatable = {**unrepeatable, **self._unrepeatable}
+    def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
+        """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
+        known, cause = self._differences.get(name, (set(), cause))
+        self._differences[name] = known | paths, cause
 
-    def watch(self) -> None:
-        """Between two epochs: find what a failure would change now, and watch whether the next epoch reads it."""
-        self._at_boundary = self.digests.of_all()
-        self._stale = {name: paths for name in self._at_boundary if (paths := self._lost_paths(name))}
-        self._read = self._stale.keys() & read_after_epochs(self._task)
+    def unused(self) -> Unused:
+        """Return the changes that have outlasted an epoch without a use. Call it at least an epoch after `watch`.
+
+        Each attribute enters at most once, and leaves if it returns to its first value, so the result rarely changes.
+        """
+        for name in (self._stale.keys() & self._unchanged_at.keys()) - self._ignored - self._ever_unused:
+            self._ever_unused.add(name)
+            self._unused[name] = self._unchanged_at[name], sorted(self._stale[name])[:_MAX_UNUSED_PATHS]
+        self._unused = {name: one for name, one in self._unused.items() if name in self._unchanged_at}
+        return dict(self._unused)
+
+    def watch(self, boundary: Epoch, cache: Cache) -> None:
+        """Between two epochs: find what a failure would change now, and watch it until its first use."""
+        self.stop_watching()
+        self._at_boundary = self.digests.of_all(cache)
+        changed = differing(self._first, self._at_boundary)
+        self._unchanged_at = {name: self._unchanged_at.get(name, self._boundary) for name in changed}
+        self._boundary = boundary
+        self._stale = {name: paths for name in {*changed, *self._differences} if (paths := self._lost_paths(name))}
         if self._stale:
-            self._watch = AttributeWatch(self._task, list(self._stale), self._on_access)
+            self._read |= self._stale.keys() & read_after_epochs(self._task)
+            self._seen_loads.clear()
+            self._watch = AttributeWatch(self._task, self._stale, self._on_access)
+        if self._stale or self._unused:
+            self._on_news(self._id, 0.0)
 
     def stop_watching(self) -> None:
         """Leave the task and its class as they were."""
@@ -99,17 +137,19 @@ class CarriedValues:
             self._watch = None
 
     def findings(self) -> Iterator[tuple[str, Gap | Doubt]]:
-        """After the watched epoch: yield each attribute that it has read in a state which a failure would destroy."""
-        self.stop_watching()
+        """Between two epochs: yield each attribute that was read in a state which a failure would destroy."""
         certain, read = self._read, self._read | self._doubted
         self._read, self._doubted = set(), set()
         if read and self._saved:
+            self.stop_watching()
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
             self._ignored.update(saved)
             # Another attribute may have changed only in what it shares with these, as an optimizer does with a model.
             self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
             read = {name for name in read if self._lost_paths(name)}
-        for name in sorted(read):
+            self._stale = {name: lost for name, old in self._stale.items() if (lost := old & self._lost_paths(name))}
+            self._watch = AttributeWatch(self._task, self._stale, self._on_access)
+        for name in sorted(read - self._ignored):
             if name in certain:
                 gap = self._gap(name)
                 self._ignored.add(name)
@@ -118,40 +158,45 @@ class CarriedValues:
                 yield name, Doubt(name, self._id)
 
     def _changed_paths(self, name: str) -> set[str]:
-        return set(differing(self._first.get(name, {}), self._at_boundary[name]))
+        return set(differing(self._first.get(name, {}), self._at_boundary[name]) if name in self._at_boundary else ())
 
     def _lost_paths(self, name: str) -> set[str]:
         """Return the paths within an attribute that would have other values after a failure."""
         if name in self._ignored or isinstance(getattr(type(self._task), name, None), cached_property):
             return set()
-        paths = self._changed_paths(name) | self._unrepeatable.get(name, set())
+        paths = self._changed_paths(name) | self._differences.get(name, (set(), CARRIED))[0]
         exempt = self.digests.exempt_paths(name, with_protected=bool(self._saved)) if paths else ()
-        return {path for path in paths if not any(_is_within(path, outer) for outer in exempt)}
+        return {path for path in paths if not any(is_within(path, outer) for outer in exempt)}
 
     def _on_access(self, name: str, frame: FrameType | None) -> None:
         if not self._stale.get(name):
             return
         if frame is None:
-            del self._stale[name]
-        elif not frame.f_globals.get("__name__", "").startswith("taskgraph."):
-            began = time.perf_counter()
-            self._on_load(name, frame)
-            self.watching_s += time.perf_counter() - began
+            self._stale[name] = set()
+        elif (load := (name, frame.f_code, frame.f_lasti)) not in self._seen_loads:
+            self._seen_loads.add(load)  # each epoch may use one part of an object, while another part stays watched
+            if not frame.f_globals.get("__name__", "").startswith("taskgraph."):
+                began = time.thread_time()
+                self._on_load(name, frame)
+                self._on_news(self._id, time.thread_time() - began)
+        if not self._stale.get(name) and self._watch is not None:
+            self._stale.pop(name, None)
+            self._watch.drop(name)
 
     def _on_load(self, name: str, frame: FrameType) -> None:
         if (use := use_of(frame.f_code, frame.f_lasti, name)) is not None:
             for inner in followed(use, attributes_of_task(self._task).get(name), frame):
                 if self._stale.get(name):
-                    self._on_use(name, inner)
+                    self._on_use(name, inner, (name, frame.f_code, frame.f_lasti))
                 if inner.is_doubtful:  # the call has not run yet, so checksums cannot tell what its later reads find
                     break
 
-    def _on_use(self, name: str, use: AttributeUse) -> None:
-        at_boundary, labels = self._at_boundary[name], list(use.labels)
+    def _on_use(self, name: str, use: AttributeUse, load: _Load) -> None:
+        at_boundary, labels = self._at_boundary.get(name, {}), list(use.labels)
         while labels and "".join(labels) not in at_boundary:  # a method, or an element of an array
             if labels.pop().startswith(".") and use.overwrites:  # a new attribute, which replaces nothing
                 return
-        used = {path for path in self._stale[name] if _is_within(path, "".join(labels))}
+        used = {path for path in self._stale[name] if is_within(path, "".join(labels))}
         if use.is_doubtful:  # a later read of the same values still decides
             self._doubted.update([name] if used else [])
             return
@@ -159,9 +204,11 @@ class CarriedValues:
         if used and not use.overwrites:
             # The epoch may have overwritten it under another name, such as that of a view.
             overwritten = differing(at_boundary, self.digests.of_attribute(name))
-            if used.difference(overwritten):
+            written = self._written_before.setdefault(load, set())
+            written.update(used.intersection(overwritten))  # a later epoch may write the same values again
+            if used - written:
                 self._read.add(name)
-                del self._stale[name]
+                self._stale[name] = set()
 
     def _is_saved(self, name: str) -> bool:
         """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
@@ -186,27 +233,17 @@ class CarriedValues:
 
     def _gap(self, name: str) -> Gap:
         subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
-        if self.digests.paths_of_files(name) & (self._changed_paths(name) | self._unrepeatable.get(name, set())):
+        different, cause = self._differences.get(name, (set(), CARRIED))
+        if self.digests.paths_of_files(name) & (self._changed_paths(name) | different):
             why = "a file that epochs write to: a failure would repeat some of that, or reopen the file"
             remedy = (
                 "Write by ctx.on_commit(function, *arguments), and open the file within that function. If its content "
                 f"does not matter, write tg.scratch(self.{name})"
             )
             return Gap(subject, why, remedy)
-        if not self._changed_paths(name) and not self._source:
-            remedy = (
-                "After a failure the task would have other values. Let init depend on framework.task_id, and not on "
-                "the clock, the process or the order of a set; or protect the value"
-            )
-            return Gap(subject, "different in two processes that have run init", remedy)
-        if not self._changed_paths(name):
-            why = f"different each time that init runs, because init draws from {self._source}"
-            remedy = (
-                "After a failure the task would have other values. Draw from np.random.default_rng(framework.task_id), "
-                "or for the global generators give the Job random_streams=True"
-            )
-            return Gap(subject, why, remedy)
-        why = "carried from one epoch into a later one, and a failure would reset it"
+        if cause is not CARRIED and not self._changed_paths(name):
+            return Gap(subject, *cause)
+        why = CARRIED.why
         is_array = type(value) is np.ndarray
         if not is_array and (isinstance(value, (*ATOMS, tuple)) or kind_of(value) is None):
             line = f'self.state = framework.protect("state", {{"{name}": ...}})'
@@ -227,10 +264,11 @@ class _Unusable:
         raise TypeError("this is no value")
 
 
-def _names_in(function: object) -> tuple[str, ...]:
-    plain = function.__func__ if isinstance(function, MethodType) else function
-    return tuple(getattr(getattr(plain, "__code__", None), "co_names", ()))
-
-
-def _is_within(path: str, outer: str) -> bool:
-    return path.startswith(outer) and path[len(outer) : len(outer) + 1] in ("", ".", "[", " ")
+def _names_in(functions: Iterable[object], cls: type) -> set[str]:
+    """Return the names that functions use, and those that are assigned by the methods of a class that they call."""
+    codes = [code for function in functions if (code := getattr(function, "__code__", None)) is not None]
+    names = {name for code in codes for name in code.co_names}
+    for code in codes:  # the list grows
+        called = {getattr(getattr(cls, name, None), "__code__", None) for name in code.co_names}
+        codes += (one for one in called if one is not None and one not in codes)
+    return names | names_of(occurrences(codes, "STORE_ATTR")) if names else names

@@ -2,24 +2,27 @@
 
 A task must not draw from a generator that `init` has made, since a failure would reset it. And `exit`, `committed` and
 the calls of `on_commit` must not read results that epochs have left in attributes, since they may run on a rank that
-has run no epoch of the task. `taskgraph.graph.carried` finds more, in a sample of the tasks, and only warns.
+has run no epoch of the task. `taskgraph.graph.carried` finds more, and only warns.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 
 import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.graph.shared_generators import GENERATORS
-from taskgraph.graph.task_digests import MAX_BYTES, Digests, TaskDigests
+from taskgraph.graph.task_digests import Digests, TaskDigests
 from taskgraph.snapshots.replica import Replica
+from taskgraph.state.contents import MAX_BYTES
 from taskgraph.state.cpython.names import attributes_needed
 from taskgraph.tasks.context import Context
 
 _RESULTS = (int, float, complex, str, bytes, np.generic, np.ndarray)
 _AFTER_EPOCHS = ("exit", "committed")
+_attributes_needed = lru_cache(256)(attributes_needed)
 
 
 class FirstEpochCheck:
@@ -109,4 +112,4 @@ def read_after_epochs(task: object) -> set[str]:
 
 def _read_by(task: object, method: str) -> set[str]:
     code = getattr(getattr(type(task), method, None), "__code__", None)
-    return set() if code is None else attributes_needed(code)
+    return set() if code is None else _attributes_needed(code)

@@ -1,68 +1,143 @@
-"""Compare what `init` has made of one task in two processes: its primary, and a backup or its heir after a failure."""
+"""Tell the heir of a task in which unprotected attributes it differs from the task's earlier ranks.
+
+Each rank leaves notes on the board: the complete digests of its tasks after `init`, and the attributes that epochs have
+changed but not used yet. Whether a difference matters is up to `taskgraph.graph.carried`.
+"""
 
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Iterator, Mapping
+import zlib
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
-from taskgraph.graph.task_digests import Digests, digests_of
-from taskgraph.protocol.paths import differing
+from taskgraph.graph.carried import CARRIED, LossCause, Unused
+from taskgraph.graph.task_digests import Digests
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.definition import Board
-from taskgraph.snapshots.replica import Replica
 from taskgraph.state.digest import checksum
 
-TASKS = 2
-"""Of the tasks that a rank builds for a generation, so many of each class and role are compared."""
+TASKS_PER_NOTE = 32
+_RETRIES = 3
 MAX_PATHS = 100
 """An attribute with more values is compared as a whole."""
 
 
+class AttributeDifference(NamedTuple):
+    """The paths within an attribute that had other values on another rank."""
+
+    task: TaskId
+    name: str
+    paths: set[str]
+    cause: LossCause
+
+
+class _TaskNote(NamedTuple):
+    digests: Mapping[str, Digests]
+    files: Mapping[str, int]
+    unused: Unused
+
+
 class InitComparison:
-    """Leaves the checksums of some tasks on the board, and finds those of other ranks there.
+    """Writes the notes on this rank's tasks, and compares them with those of other ranks."""
 
-    Parameters
-    ----------
-    has_backups
-        Whether two ranks build each task at the start.
-    """
-
-    def __init__(self, board: Board, *, has_backups: bool) -> None:
+    def __init__(self, board: Board) -> None:
         self._board = board
-        self._expects_answers = has_backups
-        self._counts = Counter[tuple[type, bool]]()
-        self._unposted: dict[str, bytes] = {}
-        self._open: dict[str, tuple[type, dict[str, Digests]]] = {}
+        self._digests: dict[TaskId, Mapping[str, Digests]] = {}
+        self._notes = defaultdict[str, dict[TaskId, _TaskNote]](dict)
+        self._replaced: dict[TaskId, _TaskNote] = {}
+        self._unposted: set[str] = set()
+        self._awaited = defaultdict[str, dict[TaskId, Epoch]](dict)
+        self._retries = 0
 
-    def built(self, replica: Replica) -> None:
-        """Take note of a task whose `init` has just returned."""
-        group = type(replica.task), replica.framework.is_primary
-        self._counts[group] += 1
-        if self._counts[group] <= TASKS and (digests := digests_of(replica).of_all()):
-            subject = f"init.{replica.id}"
-            self._open[subject] = type(replica.task), digests
-            self._unposted[subject] = json.dumps({name: _short(one) for name, one in digests.items()}).encode()
+    def built(self, task: TaskId, digests: Mapping[str, Digests], files: Mapping[str, int]) -> None:
+        """Take note of a task whose `init` has just returned, and of the versions of the files that it has read."""
+        notes = self._notes[_subject(task)]
+        if task in notes:
+            self._replaced[task] = notes[task]
+        self._digests[task] = digests
+        notes[task] = _TaskNote({name: _short(one) for name, one in digests.items()}, files, {})
+        if digests:
+            self._unposted.add(_subject(task))
 
-    def differences(self) -> Iterator[tuple[type, dict[str, set[str]]]]:
-        """After an epoch: yield the class of each task that differs elsewhere, with the paths in each attribute."""
-        if self._unposted:  # not earlier, when it would delay a recovery
-            notes, self._unposted = self._unposted, {}
-            self._board.post(notes, list(notes) if self._expects_answers else [])
-        self._counts.clear()
-        self._expects_answers = True  # a task that is built from now on has run elsewhere
-        for subject in list(self._open):
-            if (answer := self._board.answer(subject)) is not None:
-                cls, digests = self._open.pop(subject)
-                others = json.loads(answer)
-                found = {name: _differing(one, others.get(name, {})) for name, one in digests.items()}
-                if any(found.values()):
-                    yield cls, {name: paths for name, paths in found.items() if paths}
+    def note_unused(self, task: TaskId, unused: Unused) -> None:
+        """Take note of the attributes of a task that have changed, and whose first use is still to come."""
+        notes = self._notes[_subject(task)]
+        if notes[task].unused.keys() != unused.keys():
+            notes[task] = notes[task]._replace(unused=unused)
+            self._unposted.add(_subject(task))
+
+    def post(self) -> None:
+        """Begin to write the notes that have changed."""
+        subjects, self._unposted = self._unposted, set()
+        self._board.post({one: zlib.compress(json.dumps(self._notes[one]).encode(), 1) for one in subjects})
+
+    def ask(self, tasks: Iterable[TaskId], boundary: Epoch) -> None:
+        """Begin to read the notes on tasks that this rank runs from a boundary on."""
+        self._awaited.clear()
+        for task in tasks:
+            self._awaited[_subject(task)][task] = boundary
+        self._retries = _RETRIES
+        self._board.fetch(list(self._awaited))
+
+    def ask_again(self) -> None:
+        """Begin to read the notes that are still missing: etcd may have failed, or a backup may have been slower."""
+        if self._retries:
+            self._retries -= 1
+            self._board.fetch(list(self._awaited))
+
+    def differences(self) -> Iterator[AttributeDifference]:
+        """Yield what differs in the notes that have arrived."""
+        for subject, awaited in list(self._awaited.items()):
+            if (answers := self._board.answers(subject)) is not None:
+                notes = _decoded(answers, awaited)
+                notes += [(task, self._replaced.pop(task)) for task in awaited if task in self._replaced]
+                for task, note in notes:
+                    yield from self._compare(task, note, awaited[task])
+                for task, _ in notes:
+                    awaited.pop(task, None)
+                if not awaited:
+                    del self._awaited[subject]
+
+    def since_relaunch(self, tasks: Collection[TaskId], boundary: Epoch) -> Iterator[AttributeDifference]:
+        """Yield what differs in the notes of the previous attempt."""
+        for subject in set(map(_subject, tasks)):
+            for task, note in _decoded(self._board.before_relaunch(subject), tasks):
+                yield from self._compare(task, note, boundary)
+
+    def _compare(self, task: TaskId, other: _TaskNote, boundary: Epoch) -> Iterator[AttributeDifference]:
+        own = self._notes[_subject(task)][task]
+        cause = _cause(differing(own.files, other.files, only_common=True))
+        for name, digests in self._digests[task].items():
+            if paths := differing(own.digests[name], other.digests.get(name, {})):
+                yield AttributeDifference(task, name, set(digests if len(digests) > MAX_PATHS else paths), cause)
+        for name, (unchanged_at, changed) in other.unused.items():
+            if unchanged_at < boundary:  # otherwise the repeated epochs change it again
+                yield AttributeDifference(task, name, set(changed), CARRIED)
+
+
+def _subject(task: TaskId) -> str:
+    return f"init.{task // TASKS_PER_NOTE}"
+
+
+def _decoded(answers: Iterable[bytes], tasks: Collection[TaskId]) -> list[tuple[TaskId, _TaskNote]]:
+    notes = (pair for answer in answers for pair in json.loads(zlib.decompress(answer)).items())
+    return [(int(task), _TaskNote(*note)) for task, note in notes if int(task) in tasks]
 
 
 def _short(digests: Digests) -> Digests:
-    return digests if len(digests) <= MAX_PATHS else {"": checksum(repr(sorted(digests.items())))}
+    return digests if len(digests) <= MAX_PATHS else {"": checksum(sorted(digests.items()))}
 
 
-def _differing(own: Digests, other: Mapping[str, int]) -> set[str]:
-    paths = set(differing(_short(own), other))
-    return set(own) if paths and len(own) > MAX_PATHS else paths
+def _cause(changed_files: Collection[str]) -> LossCause:
+    why = "different in two processes that have run init"
+    if changed_files:
+        remedy = "The result would mix old and new data. Keep the files unchanged during the job, or protect the value"
+        return LossCause(f"{why}, and {listed(changed_files)} changed in between", remedy)
+    remedy = (
+        "After a failure the task would have other values. Let init depend on framework.task_id, and not on the clock, "
+        "the process, the order of a set or data that changes; or protect the value"
+    )
+    return LossCause(why, remedy)

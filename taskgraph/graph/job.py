@@ -14,7 +14,7 @@ from taskgraph.config import Placement, Resuming
 from taskgraph.engine.site import conclude
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
-from taskgraph.graph.beginning import beginning_of, beginning_of_copy, of_first_tasks
+from taskgraph.graph.beginning import choose_checkpoints
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
@@ -215,16 +215,12 @@ class _GraphDefinition(JobDefinition):
         module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
-        # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
-        self._beginning_of = None if config.supervised is None else of_first_tasks()
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""
         if (number := self._job._number) is not None:
             share = slice(None) if communicator is None else slice(communicator.rank, None, communicator.size)
-            of_copy = partial(beginning_of_copy, self, self._variables)
-            self.config = number.choose(of_copy, share, partial(conclude, communicator))
-            self._beginning_of = beginning_of
+            self.config = choose_checkpoints(number, self, self._variables, share, partial(conclude, communicator))
 
     def place(self, workers: int) -> Placed:
         return Placed() if self._job._placing is None else self._job._placing(workers)
@@ -243,8 +239,7 @@ class _GraphDefinition(JobDefinition):
         if objects := framework.take_objects():
             saved = ProtectedObjects(task, framework, objects)
             state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
-        began = {} if self._beginning_of is None else self._beginning_of(task)
-        return Replica(framework.task_id, task, framework, state, began=began)
+        return Replica(framework.task_id, task, framework, state)
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
         self._job._encoded = results

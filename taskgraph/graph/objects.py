@@ -136,6 +136,11 @@ class ProtectedObjects(SavedObjects):
         named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
         self._names = [(names, root) for names, root in named if names]
 
+    @property
+    def found(self) -> Found:
+        """The objects that are restored in place, by path."""
+        return self._state.found
+
     def gaps(self) -> Iterator[Gap]:
         """Yield what a restore would not bring back, as far as can be told before the first epoch."""
         yield from opaque_among(self._state.found)

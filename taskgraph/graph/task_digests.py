@@ -1,39 +1,32 @@
-"""Compute checksums of the attributes of a task, without its protected state, at a bounded cost."""
+"""Compute checksums of the attributes of a task, without its protected state."""
 
 from __future__ import annotations
 
 import io
 from bisect import bisect_right
-from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from itertools import accumulate
 from typing import Any
+from weakref import ProxyTypes
 
-import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.graph.attribute_watch import attributes_of_task
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import SCRATCH_OBJECTS
-from taskgraph.state.attributes import lasting_attributes
+from taskgraph.state.contents import Cache, ContentReader
 from taskgraph.state.digest import checksum
-from taskgraph.state.entries import Entry, Shortcuts, Slot, entries_of
-from taskgraph.state.kinds import is_data, kind_of, size_of_data
+from taskgraph.state.kinds import is_data, kind_of
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.walk import Rules, walk
 from taskgraph.tasks.task import Task
 
 Digests = dict[str, int]
 """A checksum for each path within an attribute. The path of the attribute itself is empty."""
-
-MAX_VALUES = 10_000
-"""So many values of an attribute are compared, the nearest first. Of a longer container only the length is."""
-MAX_BYTES = 16 << 20
-"""Of a larger array only a sample is compared."""
-_SAMPLE = 4096
 
 
 class TaskDigests:
@@ -43,10 +36,16 @@ class TaskDigests:
     ----------
     arrays, objects
         Its protected arrays, and its other protected objects.
+    complete
+        Whether to read every element of large objects, and not a sample.
     """
 
-    def __init__(self, task: object, arrays: Sequence[NDArray[Any]], objects: Iterable[object]) -> None:
-        self._task = task
+    def __init__(
+        self, task: object, arrays: Sequence[NDArray[Any]], objects: Iterable[object], *, complete: bool = False
+    ) -> None:
+        self._task, self._is_complete = task, complete
+        # The views keep their arrays alive. A further reference would hide that the task has dropped one.
+        self._views, self._arrays = arrays, {id(array.base) for array in arrays if array.base is not None}
         self._memory = [byte_bounds(array) for array in arrays]
         self._protected: dict[int, tuple[int, object]] = {}  # keeps the objects alive, so that no id is used twice
         self._starts: list[int] = []
@@ -59,7 +58,7 @@ class TaskDigests:
         roots = {str(index): value for index, value in enumerate(objects)}
         for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)):
             self._protected.setdefault(id(value), (len(self._protected), value))
-            if (array := _numbers_of(value)) is not None:
+            if (array := numbers_of(value)) is not None:
                 self._memory.append(byte_bounds(array))
         self._memory.sort()
         self._starts = [start for start, _ in self._memory]
@@ -67,9 +66,9 @@ class TaskDigests:
 
     def is_protected(self, value: object) -> bool:
         """Return whether an object is protected, or shows memory that is."""
-        if id(value) in self._protected:
+        if id(value) in self._protected or id(value) in self._arrays:
             return True
-        array = _numbers_of(value)
+        array = numbers_of(value) if self._memory else None
         if array is None:
             return False
         low, high = byte_bounds(array)
@@ -78,31 +77,53 @@ class TaskDigests:
 
     def of_attribute(self, name: str) -> Digests:
         """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
-        return {path: entry.digest for path, entry in self._entries(name).items()}
+        attributes = attributes_of_task(self._task)
+        return self._of_value(attributes[name], {}) if name in attributes else {}
 
     def exempt_paths(self, name: str, *, with_protected: bool) -> list[str]:
         """Return the paths within an attribute that lead to scratch objects, and perhaps those to protected ones."""
-        values = ((path, entry.slot.value) for path, entry in self._entries(name, digests=False).items())
         return [
             path
-            for path, value in values
+            for path, value, _ in self._parts(name)
             if id(value) in SCRATCH_OBJECTS or (with_protected and self.is_protected(value))
         ]
 
     def paths_of_files(self, name: str) -> set[str]:
         """Return the paths within an attribute that lead to files which are open for writing."""
-        return {path for path, entry in self._entries(name, digests=False).items() if _is_output(entry.slot.value)}
+        return {path for path, value, _ in self._parts(name) if is_output(value)}
 
-    def of_all(self) -> dict[str, Digests]:
+    def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
-        return {name: self.of_attribute(name) for name in attributes_of_task(self._task)}
+        cache = {} if cache is None else cache
+        return {name: self._of_value(value, cache) for name, value in attributes_of_task(self._task).items()}
 
-    def _entries(self, name: str, *, digests: bool = True) -> dict[str, Entry]:
+    def of_unprotected(self, cache: Cache) -> dict[str, Digests]:
+        """Return the checksums of each attribute that is not itself a protected object."""
+        attributes = attributes_of_task(self._task).items()
+        return {name: self._of_value(value, cache) for name, value in attributes if not self.is_protected(value)}
+
+    def _of_value(self, value: object, cache: Cache) -> Digests:
+        # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
+        if id(value) in self._arrays and id(value) not in self._protected:
+            return {"": 0}
+        if type(value) in (int, float, str, bool) and (digest := checksum_of_atoms((value,))):
+            return {"": digest}
+        digests: Digests = {}
+        for path, _, digest in self._contents(cache).by_path(value):
+            # A cell of a closure and its content have one path. Scans leave the content out, because watching cannot
+            # tell whether the function overwrites it before reading it.
+            if self._is_complete or path not in digests:
+                digests[path] = digest
+        return digests
+
+    def _parts(self, name: str) -> Iterator[tuple[str, object, int]]:
         attributes = attributes_of_task(self._task)
-        if name not in attributes:
-            return {}
-        shortcuts = Shortcuts(self._summary, lasting_attributes, MAX_VALUES)
-        return entries_of([Slot("", attributes[name])], {}, digests=digests, shortcuts=shortcuts)
+        if name in attributes:
+            yield from self._contents({}).by_path(attributes[name])
+
+    def _contents(self, cache: Cache) -> ContentReader:
+        summarized = [ids for ids in (self._protected, SCRATCH_OBJECTS) if ids]
+        return ContentReader(complete=self._is_complete, summary=self._summary, summarized=summarized, cache=cache)
 
     def _summary(self, value: Any) -> int | None:
         """Return a checksum of a value that is not to be read as a whole, or None."""
@@ -110,18 +131,10 @@ class TaskDigests:
             return self._protected[id(value)][0]  # so that a name which switches between two of them has changed
         if id(value) in SCRATCH_OBJECTS:
             return 0
-        if _is_output(value):
+        if is_output(value):
             return checksum(value.tell())
-        if isinstance(value, Task | Future | np.memmap):  # a task is looked at itself; the others could take any time
-            return 0
-        if self.is_protected(value):
-            return 0
-        if isinstance(value, list | tuple | dict | set | deque) and len(value) > MAX_VALUES:
-            return len(value)
-        if size_of_data(value) > MAX_BYTES:
-            array = _numbers_of(value)
-            return 0 if array is None else checksum(array.flat[:: array.size // _SAMPLE | 1])
-        return None
+        # A task is looked at itself, and a future could take any time.
+        return 0 if isinstance(value, Task | Future) or self.is_protected(value) else None
 
 
 def protected_objects(replica: Replica) -> Iterable[object]:
@@ -129,17 +142,18 @@ def protected_objects(replica: Replica) -> Iterable[object]:
     return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
 
 
-def digests_of(replica: Replica) -> TaskDigests:
+def digests_of(replica: Replica, *, complete: bool = False) -> TaskDigests:
     """Return what computes the checksums of a task."""
-    return TaskDigests(replica.task, replica.arrays, protected_objects(replica))
+    return TaskDigests(replica.task, replica.arrays, protected_objects(replica), complete=complete)
 
 
-def _is_output(value: object) -> bool:
+def is_output(value: object) -> bool:
+    """Return whether a value is a file that is open for writing."""
     return isinstance(value, io.IOBase) and can_be_reopened(value)
 
 
-def _numbers_of(value: object) -> NDArray[Any] | None:
+def numbers_of(value: object) -> NDArray[Any] | None:
     """Return the memory of an array or a tensor, or None if it has none on the host."""
-    kind = kind_of(value) if is_data(value) else None
+    kind = kind_of(value) if type(value) not in ProxyTypes and is_data(value) else None
     memory = None if kind is None else kind.memory(value)
     return memory.array if memory is not None and memory.array.size else None

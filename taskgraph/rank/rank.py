@@ -273,7 +273,7 @@ def _run(
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
         decision = replace(decision, weights=placed.weights) if placed.weights else decision
 
-        board = EtcdBoard(coordinator, site.rank)
+        board = EtcdBoard(coordinator, site.rank, site.attempt, config.name)
         ledger, crowding = open_ledger(communicator, config, site, decision)
         definition.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status, board))
 

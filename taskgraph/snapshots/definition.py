@@ -116,13 +116,22 @@ class JoinedRanks(NamedTuple):
 
 
 class Board(Protocol):
-    """Where ranks leave notes for each other. No method waits."""
+    """Where ranks leave notes for each other. Requests are carried out in the background, in their order."""
 
-    def post(self, notes: Mapping[str, bytes], awaited: Collection[str]) -> None:
-        """Write notes by subject, and begin to look for those of other ranks on the subjects in `awaited`."""
+    def post(self, notes: Mapping[str, bytes]) -> None:
+        """Begin to write notes by subject. Each replaces this rank's earlier note on that subject."""
 
-    def answer(self, subject: str) -> bytes | None:
-        """Return the note of another rank on a subject, or None if none has been seen."""
+    def fetch(self, subjects: Collection[str]) -> None:
+        """Begin to read the notes of other ranks."""
+
+    def wait(self) -> None:
+        """Wait until all requests are done, for a limited time."""
+
+    def answers(self, subject: str) -> list[bytes] | None:
+        """Return the notes that `fetch` has read, once. None: they have not arrived."""
+
+    def before_relaunch(self, subject: str) -> list[bytes]:
+        """Return the notes that an earlier attempt has left on a subject."""
 
 
 class Audit(Protocol):
@@ -147,6 +156,12 @@ class Audit(Protocol):
 
     def look(self, epoch: Epoch) -> Epoch:
         """Look at the tasks after an epoch. Return the epoch of the next look."""
+
+    def last_look(self) -> None:
+        """Look at the tasks after the last epoch, and go on watching them during ``exit``."""
+
+    def report(self) -> None:
+        """Report what watching has found since the last look."""
 
     def add_finding(self, subject: str, why: str, remedy: str) -> None:
         """Report state that the engine has found not to be protected."""

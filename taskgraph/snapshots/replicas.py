@@ -413,9 +413,14 @@ class Replicas:
 
     def exit(self, tasks: Iterable[TaskId]) -> dict[TaskId, object]:
         """Call ``exit`` of tasks, as the job is over. Return their results."""
-        self.stop_audit()
+        if self._audit is not None:
+            self._audit.last_look()
         replicas = [self._all[task] for task in tasks]
-        return {one.id: self._call(one, self._definition.wrap(one.id, one.task).exit) for one in replicas}
+        results = {one.id: self._call(one, self._definition.wrap(one.id, one.task).exit) for one in replicas}
+        if self._audit is not None:
+            self._audit.report()
+        self.stop_audit()
+        return results
 
     def _call(self, replica: Replica, call: Callable[[], _Answer]) -> _Answer:
         """Call user code between two epochs or after the last one, when it may not call `on_commit`."""

@@ -53,6 +53,8 @@ class Adapter(NamedTuple):
         Returns how many bytes one gains in the next step, such as a new optimizer.
     shared
         Returns the objects that are the same in all tasks because of one, given it and all objects of the state.
+    data_parts
+        Returns the arrays and labels of a table, without copying them.
     arrays
         For a tensor: returns copies of its numbers.
     source
@@ -81,6 +83,7 @@ class Adapter(NamedTuple):
     growth: Callable[[Any], int] | None = None
     shared: Callable[[Any, Iterable[object]], Iterable[object]] | None = None
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
+    data_parts: Callable[[Any], list[object]] | None = None
     source: Callable[[Any], types.FunctionType | None] | None = None
     lacks_position: Callable[[Any], str | None] | None = None
     covers: tuple[str, ...] = ()

@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 import stat
 import sys
+import threading
 import types
+import zlib
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from taskgraph._native.interpreter import listen
@@ -21,6 +24,7 @@ listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
 
 _read: dict[str, frozenset[str]] = {}  # with the modules through which the program has read each file
 _overwritten: dict[str, None] = {}
+_versions: dict[int, dict[str, int]] = {}  # by thread
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STAT = os.stat
@@ -47,6 +51,17 @@ def files_overwritten() -> list[str]:
     return list(_overwritten)
 
 
+@contextmanager
+def versions_read() -> Iterator[dict[str, int]]:
+    """Collect the files that the program reads in this context and thread, each with a checksum of size and time."""
+    thread = threading.get_ident()
+    versions = _versions[thread] = {}
+    try:
+        yield versions
+    finally:
+        _versions.pop(thread, None)
+
+
 def _hear(event: str, arguments: tuple[Any, ...]) -> None:
     if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith(_WITH_ONLY_OWN_FILES):
         return  # these files are ours, and looking at them would slow a recovery down
@@ -56,6 +71,7 @@ def _hear(event: str, arguments: tuple[Any, ...]) -> None:
             _note_overwritten(path)
         if not flags & (os.O_WRONLY | os.O_TRUNC):
             _note_read(path)
+            _note_version(path)
     elif event == "os.truncate":
         _note_overwritten(arguments[0])
     elif event in ("os.remove", "os.rename"):
@@ -72,6 +88,16 @@ def _note_read(path: object) -> None:
         place = _ordinary_file(path)
         if place and place not in _read and not is_installed(place):
             _read[place] = frozenset(_callers(program))
+
+
+def _note_version(path: object) -> None:
+    versions = _versions.get(threading.get_ident())
+    if versions is None or len(versions) >= MOST_FILES or frame_of_program() is None:
+        return
+    if (place := _ordinary_file(path)) and not is_installed(place):
+        with suppress(OSError):
+            status = _STAT(place)
+            versions[place] = zlib.crc32(f"{status.st_size} {status.st_mtime_ns}".encode())
 
 
 def _note_overwritten(path: object) -> None:

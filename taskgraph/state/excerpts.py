@@ -82,10 +82,14 @@ UNREAD = Excerpt("unread")
 """Stands for an object that may change in a step, but gives no numbers: it is scratch, or writes files of its own."""
 
 
+def stride_of(size: int, most: int) -> int:
+    """Return a stride that selects about `most` of `size` elements. A factor of the size might miss a column."""
+    return next(one for one in count(size // most or 1) if gcd(one, size) == 1)
+
+
 def some_of(array: NDArray[Any], most: int) -> Any:
-    """Return about so many elements from all over an array. A stride with a factor of the size might miss a column."""
-    stride = next(one for one in count(array.size // most or 1) if gcd(one, array.size) == 1)
-    return array.flat[::stride]
+    """Return about `most` elements from all over an array."""
+    return array.flat[:: stride_of(array.size, most)]
 
 
 def excerpts_of(

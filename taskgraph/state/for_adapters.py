@@ -42,11 +42,14 @@ class Numbers(NamedTuple):
         Return a checksum of its data, and the number of its bytes.
     arrays
         Returns copies of its numbers. Only for a class whose memory an array of NumPy may share.
+    parts
+        Returns the arrays and labels that it consists of, without copying them, so that they can be sampled.
     """
 
     checksum: Callable[[Any], int]
     nbytes: Callable[[Any], int]
     arrays: Callable[[Any], list[NDArray[Any]]] | None = None
+    parts: Callable[[Any], list[object]] | None = None
 
 
 def declare(
@@ -151,6 +154,7 @@ def declare(
         named_state=state_dict,
         digest=numbers.checksum if numbers else None,
         size=numbers.nbytes if numbers else None,
+        data_parts=numbers.parts if numbers else None,
         arrays=numbers.arrays if numbers else None,
         growth=growth,
         shared=shared,

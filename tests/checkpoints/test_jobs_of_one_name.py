@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.checkpoints import same_name
+from taskgraph.graph.beginning import beginning_of
 from taskgraph.protocol.job_numbers import choose_number
 
 NUMBERS = st.sets(st.integers(1, 6))
@@ -98,7 +100,7 @@ def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(pr
 
 def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch, caplog):
     with monkeypatch.context() as patch:
-        patch.setattr("taskgraph.graph.job.beginning_of", lambda task: {})
+        patch.setattr("taskgraph.graph.audit.beginning_of", lambda *arguments: {})
         program(1, 2, stop=2)
     assert program(1, 2) == [(0, 10), (5, 20)]
     assert DIFFERS not in caplog.text
@@ -134,3 +136,70 @@ def test_the_ranks_of_a_job_agree_on_its_checkpoints(mpirun, tmp_path):
     done = mpirun.run(SWEEP, ranks=2, args=[tmp_path, 2, 3])
     assert (done.status, done.stdout) == (0, "200\n300\n") and DIFFERS not in done.stderr, done
     assert done.stderr.count("the job goes on at epoch") == 1, done
+
+
+@pytest.fixture
+def folds(tmp_path):
+    """Return a function like that of `program`, for trials that differ only in their data or in a linkage."""
+
+    def run(*numbers, stop=None, data=lambda fold: 0, neighbor=lambda fold: 0):
+        same_name._finished.clear()
+        first_epochs = []
+        for fold in numbers:
+            begun = []
+
+            def build(task_id, fold=fold, begun=begun):
+                task = Fit(1, 4 if fold == stop else None, begun)
+                task.data = data(fold)
+                return task
+
+            job = tg.Job("fit", num_tasks=4, epochs=10, checkpoint=tmp_path / "saved", strict=True)
+            job.add_linkage("next", lambda task, tasks, epoch, fold=fold: [neighbor(fold)])
+            job.set_task_builder(build)
+            job.start()
+            first_epochs.append(begun[0])
+        return first_epochs
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [{"data": lambda fold: [0] * 20_000 + [fold]}, {"data": lambda fold: np.eye(1, 3 << 20, fold)}, {"neighbor": int}],
+    ids=["long list", "large array", "linkage"],
+)
+def test_any_difference_tells_the_trials_of_a_sweep_apart(folds, difference):
+    folds(1, 2, stop=2, **difference)
+    assert folds(2, 3, **difference) == [5, 0]
+
+
+def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(folds, tmp_path, caplog):
+    rows = tmp_path / "rows.txt"
+    rows.write_text("1")
+    folds(1, stop=1, data=lambda fold: rows.read_text())
+    rows.write_text("100")
+    assert folds(1, data=lambda fold: rows.read_text(), neighbor=int) == [5]
+    assert all(name in caplog.text for name in (DIFFERS, "self.data", "its linkages", f"the file {rows}"))
+
+
+def test_checkpoints_with_sampled_digests_are_still_told_apart(program, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr("taskgraph.graph.audit.beginning_of", lambda *arguments: beginning_of(*arguments).sampled())
+        program(1, 2, stop=2)
+    assert program(2, 3) == [(5, 20), (0, 30)]
+    assert DIFFERS not in caplog.text
+
+
+def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(folds, capsys):
+    built = []
+    folds(1, 2, stop=2, data=int)
+    assert folds(2, data=lambda fold: built.append(fold) or fold) == [5]
+    assert "is changed by init, which taskgraph has called a second time" in capsys.readouterr().err
+
+
+def test_the_digests_that_releases_have_stored_stay_the_same():
+    task = Fit(0, None, [])
+    rows = [["a", "long enough", 1]] * 20_000
+    task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
+    began = beginning_of(SimpleNamespace(linkages={}), 0, task, {}, {})
+    assert (began["data"], began.sampled()["data"]) == (10037385209518294611, 12985480674595219465)

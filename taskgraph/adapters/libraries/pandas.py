@@ -82,6 +82,28 @@ def checksum_of_table(table: Any) -> int:
     return found.intdigest()
 
 
+def parts_of_table(table: Any) -> list[object]:
+    """Return the labels and the columns of a table or an index. Unlike its blocks, they do not change on a read."""
+    if isinstance(table, pandas.RangeIndex):
+        return [table.start, table.stop, table.step]
+    if isinstance(table, pandas.MultiIndex):
+        return [*table.levels, *table.codes]
+    labels = [] if isinstance(table, pandas.Index) else [table.attrs, *table.axes]
+    columns = table._iter_column_arrays() if table.ndim == 2 else [table._values]
+    return [*labels, *map(_storage_of, columns)]
+
+
+def _storage_of(column: Any) -> object:
+    if isinstance(column, np.ndarray):
+        return column
+    if isinstance(column, pandas.Categorical):
+        return column.codes, column.categories
+    if hasattr(column, "_mask"):  # the numbers behind missing values are arbitrary
+        return column.isna(), column.to_numpy(column.dtype.numpy_dtype, na_value=0)
+    stored = [getattr(column, name) for name in ("_ndarray", "_pa_array") if hasattr(column, name)]
+    return str(column.dtype), stored or np.asarray(column)
+
+
 class _Table(Kind):
     """A table outside of the function. Elsewhere it is pickled with what refers to it."""
 
@@ -116,7 +138,7 @@ class _TableToRead(Kind):
         skip_rows(value, content)
 
 
-_NUMBERS = Numbers(checksum_of_table, lambda table: int(np.sum(table.memory_usage())))
+_NUMBERS = Numbers(checksum_of_table, lambda table: int(np.sum(table.memory_usage())), parts=parts_of_table)
 
 for _name in ("pandas.DataFrame", "pandas.Series"):
     declare(_name, outside=_Table(), reduce=reduce_table, state_dict=columns_of, numbers=_NUMBERS)

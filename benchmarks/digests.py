@@ -1,0 +1,72 @@
+"""Measure what the digests of a task add to an `init` that reads a CSV file.
+
+    python benchmarks/digests.py [ROWS]
+
+The file has ten columns of numbers, and for some readers also one of text. The digests are those that a job with
+checkpoints on several ranks computes after `init`. A scan for changed attributes is shown beside them.
+Times are CPU times, the best of three.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import sys
+import tempfile
+import time
+import timeit
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pandas as pd
+
+from taskgraph.graph.task_digests import TaskDigests
+from taskgraph.state.adapter import load_adapters
+
+
+def read_rows(path, convert):
+    """Read a file into a list of lists."""
+    with open(path, newline="") as file:
+        return [convert(row) for row in csv.reader(file)]
+
+
+def digest(task):
+    """Compute the digests for checkpoints and for heirs."""
+    cache = {}
+    TaskDigests(task, (), (), complete=True).of_all(cache)
+    TaskDigests(task, (), (), complete=True).of_unprotected(cache)
+
+
+def seconds(function):
+    """Return the CPU time of a call."""
+    return min(timeit.repeat(function, "gc.enable()", time.process_time, repeat=3, number=1))
+
+
+def main():
+    """Print the times side by side, and their ratios as JSON."""
+    rows = int(sys.argv[1]) if sys.argv[1:] else 100_000
+    load_adapters()
+    table, shares = pd.DataFrame(np.random.default_rng(0).random((rows, 10))), {}
+    with tempfile.TemporaryDirectory() as directory:
+        numbers, mixed = Path(directory, "numbers.csv"), Path(directory, "mixed.csv")
+        table.to_csv(numbers, index=False)
+        table.assign(name=[f"user {row}" for row in range(rows)]).to_csv(mixed, index=False)
+        readers = {
+            "np.loadtxt": partial(np.loadtxt, numbers, delimiter=","),
+            "pd.read_csv": partial(pd.read_csv, numbers),
+            "pd.read_csv, with text": partial(pd.read_csv, mixed),
+            "csv.reader, as floats": partial(read_rows, numbers, lambda row: list(map(float, row))),
+            "csv.reader, as text": partial(read_rows, mixed, lambda row: row),
+        }
+        for name, read in readers.items():
+            task = SimpleNamespace(data=read())
+            read_s, digest_s, scan_s = map(seconds, (read, partial(digest, task), TaskDigests(task, (), ()).of_all))
+            shares[name] = round(digest_s / read_s, 4)
+            print(f"{name:24} init {read_s * 1e3:6.1f} ms   digests {shares[name]:.1%}   scan {scan_s / read_s:.1%}")
+    print(json.dumps(shares))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,34 @@
+"""How a task began, as its checkpoints store it: a digest of each attribute after `init`, and of its linkages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from taskgraph.protocol.paths import differing
+
+LINKAGES = "its linkages"
+"""The key of the linkages. Checkpoints without it have sampled digests."""
+FILE = "the file "
+"""Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
+
+
+class TaskBeginning(dict[str, int]):
+    """The complete digests of a task. Until the task changes, `sampled` returns those that older checkpoints have."""
+
+    def __init__(self, digests: Mapping[str, int], sampled: Callable[[], Mapping[str, int]]) -> None:
+        super().__init__(digests)
+        self.sampled = sampled
+
+
+def without_files(began: Mapping[str, int]) -> dict[str, int]:
+    """Return the digests that decide whether two tasks began alike."""
+    return {key: digest for key, digest in began.items() if not key.startswith(FILE)}
+
+
+def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> list[str]:
+    """Return the names of what differs between a new task and the beginning that a checkpoint has saved."""
+    if LINKAGES not in saved and isinstance(own, TaskBeginning):
+        own = own.sampled()
+    names = [key if key == LINKAGES else f"self.{key}" for key in differing(without_files(saved), without_files(own))]
+    files = [key for key in differing(saved, own, only_common=True) if key.startswith(FILE)]
+    return names + files if names else []

@@ -1,0 +1,75 @@
+"""The variables of the driver: which objects they reach, and whether an additional call of `init` changes them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from types import CellType, FunctionType, MethodType, SimpleNamespace
+from typing import Any
+
+from taskgraph.graph.task_digests import Digests, TaskDigests
+from taskgraph.protocol.paths import differing, listed
+from taskgraph.state.attributes import ATOMS, attributes_of, class_data, named
+from taskgraph.state.entries import is_ours
+from taskgraph.state.gaps import Gap
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.kinds import kind_of
+from taskgraph.state.origin import is_of_library, is_of_program
+
+_MAX_OBJECTS, _MAX_ITEMS = 5000, 100
+"""The search for objects ends after this many, the nearest first, and takes this many from one container."""
+
+
+class DriverVariables:
+    """The global variables of the task builder's module, the attributes of its classes, and the builder's closure."""
+
+    def __init__(self, variables: Mapping[str, object], builder: object) -> None:
+        self._globals, self._builder = variables, builder
+
+    def objects(self) -> dict[int, tuple[str, object]]:
+        """Return the objects that the variables reach, by id, each with its path. Runs no code of these objects."""
+        found: dict[int, tuple[str, object]] = {}
+        todo = deque(self._variables().items())
+        while todo and len(found) < _MAX_OBJECTS:
+            path, value = todo.popleft()
+            if not (id(value) in found or issubclass(type(value), ATOMS) or is_ours(value)):
+                found[id(value)] = path, value
+                with suppress(Exception):  # such as a proxy whose target has ended
+                    todo += ((path + label, part) for label, part in islice(_parts_of(value), _MAX_ITEMS))
+        return found
+
+    def digests(self) -> dict[str, Digests]:
+        """Return the complete digests of each variable."""
+        return TaskDigests(SimpleNamespace(**self._variables()), (), (), complete=True).of_all()
+
+    def changed_since(self, digests: Mapping[str, Digests]) -> list[str]:
+        """Return the names of the variables that have changed."""
+        return differing(digests, self.digests(), only_common=True)
+
+    def _variables(self) -> dict[str, object]:
+        found = {name: value for name, value in self._globals.items() if name.isidentifier() and name[:2] != "__"}
+        for name, value in list(found.items()):
+            if issubclass(type(value), type) and isinstance(value, type) and is_of_program(value.__module__):
+                found |= {name + label: part for label, part in named(class_data(value))}
+        return found | {f"the builder's{label}": part for label, part in _parts_of(self._builder)}
+
+
+def changed_by_init(names: Iterable[str], purpose: str) -> Gap:
+    """Return the finding that an additional call of `init` has changed some variables."""
+    why = f"changed by init, which taskgraph has called a second time {purpose}"
+    return Gap(listed(names), why, "A takeover calls init again too. If the result depends on it, change a copy")
+
+
+def _parts_of(value: Any) -> Parts:
+    if is_of_library(value):
+        return ()
+    if type(value) is dict:
+        return ((f"[{key!r}]", item) for key, item in value.items() if type(key) in (str, int))
+    if type(value) in (list, tuple):
+        return ((f"[{index}]", item) for index, item in enumerate(value))
+    if type(value) in (FunctionType, MethodType, CellType, partial):
+        return (kind_of(value) or Kind()).parts(value)
+    return named(attributes_of(value))

@@ -1,0 +1,255 @@
+"""Compute digests of the data that a value holds in memory, either completely or from samples of all its parts.
+
+Equal data have equal digests in every process. No lazy data is loaded and no handle is read, and a mapped file counts
+by its name and size. Checkpoints store complete digests, so these must not change between releases.
+"""
+
+from __future__ import annotations
+
+import array
+import mmap
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pickle import PickleBuffer
+from typing import Any
+from weakref import ProxyTypes
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from taskgraph._native.objects import checksum_of_atoms, checksum_of_items
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, lasting_attributes, named
+from taskgraph.state.digest import checksum, checksum_of_content, checksum_of_data
+from taskgraph.state.entries import MOST_ITEMS, is_ours
+from taskgraph.state.excerpts import some_of, stride_of
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
+from taskgraph.state.mapped import mapped_file
+from taskgraph.state.origin import is_of_library, is_of_program
+
+MAX_BYTES, MAX_ITEMS = 16 << 20, 10_000
+"""Larger arrays and longer containers are sampled, unless the digest has to be complete."""
+SAMPLE = 4096
+"""The approximate number of elements in a sample."""
+_MAX_PATHS, _MAX_NAMED_ITEMS = 10_000, 1000
+"""Beyond this many paths, and in longer containers, parts get no paths. They count toward their holder's digest."""
+_CHUNK_BYTES = 1 << 18
+_CONTAINERS = list, tuple, deque, dict
+_BUFFERS = bytes, bytearray, array.array, memoryview, mmap.mmap, PickleBuffer
+
+Cache = dict[tuple[int, bool], tuple[object, int, list[object]]]
+"""What has been read of large objects, so that data which many tasks share is read once. Valid until they change."""
+
+_Opened = tuple[int, Parts, list[object]]
+"""The digest of an object itself, its parts that have paths, and its other parts."""
+
+
+class ContentReader:
+    """Reads one value.
+
+    Parameters
+    ----------
+    complete
+        Whether to read every element of large objects.
+    summary
+        Returns the digest of an object that must not be looked into, and None for any other.
+    summarized
+        Tables with the ids of all lists, tuples and dicts that have a summary.
+    """
+
+    def __init__(
+        self,
+        *,
+        complete: bool,
+        summary: Callable[[Any], int | None],
+        summarized: Sequence[Container[int]],
+        cache: Cache,
+    ) -> None:
+        self._is_complete, self._summary, self._summarized, self._cache = complete, summary, summarized, cache
+        self._seen: dict[int, tuple[object, int]] = {}  # keeps the objects alive, so that no id is used twice
+
+    def by_path(self, root: object) -> Iterator[tuple[str, object, int]]:
+        """Yield the path of each part of a value, the part, and a digest of whatever in it has no path of its own."""
+        todo, paths = deque([("", root)]), 0
+        while todo:
+            path, value = todo.popleft()
+            if type(value) in ProxyTypes or is_ours(value):
+                continue
+            digest, parts, rest = self._visit(value)
+            if paths < _MAX_PATHS:
+                inner = [(path + label, part) for label, part in parts]
+                todo += inner
+                paths += len(inner)
+            else:
+                digest, rest = self._without_paths(digest, parts, rest)
+            if rest:
+                digest = self._with_all(digest, rest)
+                self._seen[id(value)] = value, digest
+            yield path, value, digest
+
+    def shallow(self, value: object) -> int:
+        """Return a digest of an object and of the numbers and text that it holds directly."""
+        return self._without_paths(*self._open(value))[0]
+
+    def _with_all(self, digest: int, rest: Iterable[object]) -> int:
+        """Combine a digest with those of some objects and of everything that they lead to."""
+        digests, todo = [digest], deque(rest)
+        while todo:
+            value = todo.popleft()
+            own, inner = self._without_paths(*self._visit(value))
+            self._seen[id(value)] = value, own
+            digests.append(own)
+            todo += inner
+        return checksum_of_atoms(digests)
+
+    def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> tuple[int, list[object]]:
+        if not parts:
+            return digest, rest
+        own, inner = checksum_of_items([digest, *parts], self._summarized)
+        return own, inner + rest
+
+    def _visit(self, value: object) -> _Opened:
+        if id(value) in self._seen:
+            return self._seen[id(value)][1], (), []
+        opened = self._open(value)
+        self._seen[id(value)] = value, opened[0]
+        return opened
+
+    def _open(self, value: Any) -> _Opened:
+        cls = type(value)
+        if cls in ProxyTypes or is_ours(value):
+            return 0, (), []
+        if issubclass(cls, ATOMS) and cls is not bytes:
+            return checksum_of_atoms((value,)) or checksum(value), (), []
+        with suppress(Exception):  # a library may raise anything
+            if (summary := self._summary(value)) is not None:
+                return summary, (), []
+            if not (adapter_of(cls).is_whole or is_of_library(value)):
+                return self._open_by_type(value)
+        return 0, (), []
+
+    def _open_by_type(self, value: Any) -> _Opened:
+        cls, adapter = type(value), adapter_of(type(value))
+        if adapter.is_given:
+            kind = kind_of(value)
+            if kind is None and adapter.named_state:
+                return 0, (), [adapter.named_state(value)]
+        elif is_data(value):
+            digest, rest = self._cached(value, self._read_data)
+            if isinstance(value, np.ndarray):  # a view counts without the rest of its base
+                return digest, list(named(array_attributes(value))), rest
+            return digest, list((adapter.kind or Kind()).parts(value)), rest
+        elif isinstance(value, _BUFFERS):
+            return self._of_numbers(np.asarray(memoryview(value))), (), []
+        elif isinstance(value, set | frozenset):
+            return self._open_set(value)
+        elif is_of_program(cls.__module__) and builtin_type(cls) is object:
+            kind = OBJECT  # its own way of pickling might load data
+        else:
+            kind = kind_of(value)
+        if kind is None or kind is REDUCED:
+            return _open_as_pickle(value)
+        if kind is OBJECT:
+            return 1, list(named(lasting_attributes(value))), []
+        if isinstance(value, _CONTAINERS) and not kind.is_given:
+            if len(value) > MOST_ITEMS:
+                digest, rest = self._cached(value, self._read_items)
+                if not rest or len(value) > _MAX_NAMED_ITEMS:
+                    return digest, list(named(lasting_attributes(value))), rest
+            if kind is DICT:
+                return 2, list(_items_and_keys(value)), []
+        parts = [(label, part) for label, part in kind.parts(value) if not issubclass(type(part), ATOMS)]
+        return checksum_of_content(value, kind) ^ len(parts), parts, []
+
+    def _open_set(self, value: Collection[object]) -> _Opened:
+        if digest := checksum_of_atoms(value):
+            return digest, (), []
+        # The order of a set differs between processes, so only elements that their digests can sort are followed.
+        digests = [self.shallow(element) for element in value]
+        counts, elements = Counter(digests), dict(zip(digests, value, strict=True))
+        digests.sort()
+        return checksum_of_atoms(digests), (), [elements[digest] for digest in digests if counts[digest] == 1]
+
+    def _cached(self, value: object, read: Callable[[Any], tuple[int, list[object]]]) -> tuple[int, list[object]]:
+        key = id(value), bool(self._summarized)
+        if key not in self._cache:
+            self._cache[key] = value, *read(value)
+        return self._cache[key][1:]
+
+    def _read_items(self, value: Any) -> tuple[int, list[object]]:
+        items = _items_of(value)
+        if not self._is_complete and len(value) > MAX_ITEMS:
+            stride = stride_of(len(value), SAMPLE)
+            items = value[::stride] if type(value) in (list, tuple, np.ndarray) else islice(items, 0, None, stride)
+        digest, rest = checksum_of_items(items, self._summarized)
+        return digest ^ len(value), rest
+
+    def _read_data(self, value: Any) -> tuple[int, list[object]]:
+        if isinstance(value, np.ndarray):
+            plain = np.asarray(value)
+            if plain.dtype.names:  # the padding between fields has no value
+                return checksum(plain.dtype.names), [plain[name] for name in plain.dtype.names]
+            return self._read_items(plain.reshape(-1)) if plain.dtype.hasobject else (self._of_numbers(plain), [])
+        adapter = adapter_of(type(value))
+        if adapter.data_parts is not None:
+            return checksum_of_items(adapter.data_parts(value), ())
+        if (memory := (adapter.kind or Kind()).memory(value)) is not None:
+            return self._of_numbers(memory.array), []
+        if not self._is_complete and size_of_data(value) > MAX_BYTES and hasattr(value, "reshape"):  # on a device
+            flat = value.reshape(-1)
+            value = flat[:: stride_of(len(flat), SAMPLE)]
+        return checksum_of_data(value), []
+
+    def _of_numbers(self, numbers: NDArray[Any]) -> int:
+        if (file := mapped_file(numbers)) is not None:
+            return checksum((file, numbers.shape, numbers.strides, numbers.dtype.str))
+        digest = xxhash.xxh3_64(f"{numbers.shape}{numbers.dtype.str}".encode())
+        if not self._is_complete and numbers.nbytes > MAX_BYTES:
+            numbers = some_of(numbers, SAMPLE)
+        if numbers.dtype.char in "gG":  # a long double has padding bytes of any value
+            rounded = numbers.astype(complex)
+            numbers = np.stack([rounded, (numbers - rounded).astype(complex)])
+        if numbers.flags.forc or numbers.nbytes <= _CHUNK_BYTES:
+            chunks = [numbers]
+        else:  # a copy of the whole might not fit into memory
+            chunks = np.array_split(numbers, min(len(numbers), numbers.nbytes // _CHUNK_BYTES))
+        for chunk in chunks:
+            digest.update(chunk.ravel("A").view(np.uint8).data)
+        return digest.intdigest()
+
+
+def _items_of(value: Any) -> Iterable[object]:
+    """Return the items of a container or an array. The methods of a subclass are avoided: they might load data."""
+    if type(value) is list:
+        return value
+    if isinstance(value, np.ndarray):
+        return value.flat
+    builtin: Any = next(cls for cls in _CONTAINERS if isinstance(value, cls))
+    return dict.items(value) if builtin is dict else iter(builtin.__iter__(value))
+
+
+def _items_and_keys(value: Any) -> Parts:
+    """Yield the items and attributes of a dict, and the keys that their labels do not show."""
+    keys = iter(DICT.content(value)[0])
+    for label, part in DICT.parts(value):
+        key = next(keys, None)
+        yield (f"[{key!r}]" if type(key) is str else label), part
+        if label.startswith("[#") and type(key) is not str and not may_be_address(key):
+            yield f"{label} key", key
+
+
+def _open_as_pickle(value: object) -> _Opened:
+    """Split an object as pickle would. Unlike a pickle, the parts can be sampled, and a mapped file is not read."""
+    try:
+        recipe = reduced(value)
+    except Exception:  # classes refuse with errors of any type
+        return OPAQUE.content(value), (), []
+    if isinstance(recipe, str):
+        return checksum(recipe), (), []
+    items = [list(iterator or ()) for iterator in recipe[3:5]]
+    digest, rest = checksum_of_items([type(value).__name__, *recipe[1:3], *items], ())
+    return digest, (), rest

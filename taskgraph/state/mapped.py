@@ -1,0 +1,40 @@
+"""Tell which file an array maps, without reading any of its data."""
+
+from __future__ import annotations
+
+import mmap
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.state.origin import own_work
+from taskgraph.state.views import address_of, base_of
+
+_LARGE = 16 << 20
+"""Asking the kernel takes about as long as reading this many bytes."""
+
+
+def mapped_file(array: NDArray[Any]) -> tuple[str, int] | None:
+    """Return the name of the file that an array maps and the array's offset in it, or None for ordinary memory."""
+    base = base_of(array)
+    whole = array if base is None else base
+    if whole.flags.owndata:
+        return None
+    if isinstance(whole, np.memmap) and whole.filename is not None:
+        return str(whole.filename), whole.offset + address_of(array) - address_of(whole)
+    owner: object = whole.base
+    is_mapped = isinstance(owner.obj if isinstance(owner, memoryview) else owner, mmap.mmap)
+    # A library may have mapped the memory of a tensor without Python's help.
+    return _file_at(address_of(array)) if is_mapped or array.nbytes > _LARGE else None
+
+
+def _file_at(address: int) -> tuple[str, int] | None:
+    with own_work(), open("/proc/self/maps", errors="replace") as maps:
+        for line in maps:
+            start, _, end = line.partition(" ")[0].partition("-")
+            if address < int(end, 16):
+                _, _, offset, *_, name = line.rstrip().split(maxsplit=5)
+                is_file = name.startswith("/") and not name.startswith("/dev/") and not name.endswith(" (deleted)")
+                return (name, int(offset, 16) + address - int(start, 16)) if is_file else None
+    return None
