@@ -109,7 +109,7 @@ def store(ranks=64, per_host=4):
 def _held(hosts):
     """Return what each host holds of a job with one task on each rank, and one backup of each."""
     tasks = defaultdict(list)
-    for task, replicas in enumerate(assign(len(hosts), hosts, 1, "steps").replicas):
+    for task, replicas in enumerate(assign(len(hosts), hosts, 1, "buddy").replicas):
         for rank in replicas:
             tasks[hosts[rank]].append(task)
     ranges = {host: tuple(SnapshotRange(some, 7, 0) for some in to_ranges(own)) for host, own in tasks.items()}
@@ -124,7 +124,7 @@ def _moves(ranks, per_host, has_spare):
     slots = {host: per_host for host in (*before, *["spare"] * has_spare) if host != f"n{len(before) // 2}"}
     now = hosts_of(place(slots, ranks, before=before, spares=["spare"], strength=ranks, needs_all=True).ranks_of)
     held = {host: some for host, some in _held(hosts_of(before)).items() if host in slots}
-    layout = assign(ranks, now, 1, "steps")
+    layout = assign(ranks, now, 1, "buddy")
     decision, senders = handovers(first_decision_after_relaunch(1, dict(enumerate(now)), layout, held, had_begun=True))
     return {
         "states": len(senders),

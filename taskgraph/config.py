@@ -20,10 +20,9 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, get_args, get
 
 from taskgraph import option_values as takes
 from taskgraph.errors import UsageError
-from taskgraph.program_needs import OF_STEPS, ProgramNeeds, needs_of
+from taskgraph.program_needs import OF_GRAPHS, OF_RUN, OF_STEPS, ProgramNeeds
 
-Placement = Literal["buddy", "dedicated", "steps"]
-"""``"steps"`` is that of `taskgraph.steps`, and no option: task i runs on rank i, and each death ends the attempt."""
+Placement = Literal["buddy", "dedicated"]
 ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
 Resuming = Literal["auto", "never", "require", "changed", "keep", "idempotent"]
@@ -36,7 +35,6 @@ PREFIX = "TASKGRAPH_"
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _NAME_RULE = "a valid name: use letters, digits, '_', '.', '-'"
 _NAME = takes.matching(JOB_NAME.pattern, f"{_NAME_RULE}, a letter or digit first, at most 64 characters")
-_PLACEMENT = takes.choice("buddy", "dedicated")._replace(accepts=lambda value: value == "steps")
 _INPUTS = takes.Domain("a tuple: set it in the driver, by Job(inputs=...)", lambda value: isinstance(value, tuple))
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
@@ -47,6 +45,9 @@ class ProgramKind(Enum):
     GRAPH = "tg.Job"
     RUN = "tg.run"
     STEPS = "tg.steps"
+
+
+_NEEDS = {ProgramKind.GRAPH: OF_GRAPHS, ProgramKind.RUN: OF_RUN, ProgramKind.STEPS: OF_STEPS}
 
 
 class CheckPlan(NamedTuple):
@@ -119,7 +120,7 @@ class Config:
     """The number of tasks; `tg.run` calls it `tasks`."""
     seed: Annotated[int, takes.integer(0, 2**128 - 1), ProgramKind.GRAPH, ProgramKind.RUN] = 0
     """The seed of their random generators."""
-    placement: Annotated[Placement, _PLACEMENT, ProgramKind.GRAPH, ProgramKind.RUN] = "buddy"
+    placement: Annotated[Placement, takes.choice("buddy", "dedicated"), ProgramKind.GRAPH, ProgramKind.RUN] = "buddy"
     """With `'dedicated'`, some ranks only keep backups."""
     rehearse: Annotated[int, takes.FLAG, ProgramKind.GRAPH, ProgramKind.RUN] = 0
     """[Restore each task](faults.md#rehearse-in-one-process) before every step or epoch."""
@@ -229,10 +230,12 @@ class Config:
     supervised: Annotated[str | None, takes.TEXT] = None  # the run and the attempt that this process belongs to
     command_directory: Annotated[str | None, takes.TEXT] = None
     """Set by `taskgraph chaos`, `check` and `run`."""
+    needs: ProgramNeeds = OF_RUN
+    """What the program needs of the engine. This is no option: it follows from the kind of program."""
 
     def __post_init__(self) -> None:
         for option, field in self.__dataclass_fields__.items():
-            if (value := getattr(self, option)) is not field.default:
+            if option in VALUES and (value := getattr(self, option)) is not field.default:
                 object.__setattr__(self, option, VALUES[option].checked(option, value))
         if self.record is not None and not self.watch:
             raise UsageError(f"record={self.record!r} needs watch=1: a job that is not watched has no record")
@@ -277,16 +280,6 @@ class Config:
         return None if self.protect_every == "auto" else self.protect_every
 
     @property
-    def uses_steps(self) -> bool:
-        """Whether this is the job of `taskgraph.steps` or `taskgraph.protect`."""
-        return self.needs == OF_STEPS
-
-    @property
-    def needs(self) -> ProgramNeeds:
-        """What the program of this job needs of the engine."""
-        return needs_of(self.placement)
-
-    @property
     def check_plan(self) -> CheckPlan | None:
         """What ``taskgraph check`` wants of this run, or None."""
         return None if self.check is None else CheckPlan.decode(self.check)
@@ -328,14 +321,15 @@ class Config:
             own = {option: str(values[option]) for option in ("checkpoint", "name", "resume") if values.get(option)}
             plan = CheckPlan.decode(str(values["check"]))._replace(own_options=own)
             values |= plan.options() | {"check": plan.encode()}
-        config = cls(**values)
+        config = cls(**values, needs=_NEEDS[kind or ProgramKind.RUN])
         if config.max_lost_s is not None and config.snapshot_grid is not None:
             both = f"max_lost_s={config.max_lost_s} and protect_every={config.snapshot_grid}"
             raise UsageError(f"{both} both say when to take snapshots: give one of them")
         return config
 
 
-_DECLARED = {option: hint.__metadata__ for option, hint in get_type_hints(Config, include_extras=True).items()}
+_HINTS = get_type_hints(Config, include_extras=True)
+_DECLARED = {option: hint.__metadata__ for option, hint in _HINTS.items() if option != "needs"}
 VALUES: dict[str, takes.Domain] = {option: declared[0] for option, declared in _DECLARED.items()}
 KINDS: dict[str, tuple[ProgramKind, ...]] = {
     option: declared[1:] or tuple(ProgramKind) for option, declared in _DECLARED.items()

@@ -39,12 +39,5 @@ class ProgramNeeds:
 
 
 OF_GRAPHS = ProgramNeeds(composes_graphs=True, gathers_results=True, saves_process=False)
-OF_TASKS = ProgramNeeds()
-"""The needs of `taskgraph.run`."""
+OF_RUN = ProgramNeeds()
 OF_STEPS = ProgramNeeds(recovers_in_place=False, has_own_messages=True, calls_engine=True)
-"""The needs of `taskgraph.steps` and `taskgraph.protect`."""
-
-
-def needs_of(placement: str) -> ProgramNeeds:
-    """Return the needs of a job with a placement."""
-    return OF_STEPS if placement == "steps" else OF_TASKS

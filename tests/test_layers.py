@@ -202,6 +202,18 @@ def test_only_the_options_read_variables_of_taskgraph():
     assert not [path.name for path in PACKAGE.rglob("*.py") if reads.search(path.read_text(encoding="utf-8"))]
 
 
+def test_the_engine_asks_what_a_program_needs_and_never_which_kind_it_is():
+    asks_kind = re.compile(
+        r"""is_graph|returns_result|config\.uses_steps|isinstance\(.*Definition"""
+        r"""|([=!]=|\bis|\bin) \(?(OF_(GRAPHS|RUN|STEPS)|ProgramKind\.|"(tg\.)?(steps|run|graph)")"""
+    )
+    shared = [paths for module, paths in modules().items() if "." in module and LEVEL[layer(module)] <= LEVEL["launch"]]
+    texts = {
+        path: path.read_text(encoding="utf-8") for paths in shared for path in paths if "cpython" not in path.parts
+    }
+    assert not [f"{path.name}: {found[0]}" for path, text in texts.items() for found in asks_kind.finditer(text)]
+
+
 def test_only_the_table_and_the_public_methods_name_a_collective():
     name = re.compile(rf'(?<!``)(?<!adapter, )"({"|".join(COLLECTIVES)})"')
     paths = [path for module, paths in modules().items() if "run_loop" not in module for path in paths]

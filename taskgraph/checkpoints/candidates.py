@@ -190,7 +190,7 @@ def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
 
 
 def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
-    return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and config.uses_steps)
+    return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
 
 
 def difference(manifest: Manifest, config: Config) -> str | None:

@@ -21,7 +21,6 @@ from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import TaskId
-from taskgraph.program_needs import OF_GRAPHS
 from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
@@ -206,7 +205,7 @@ class Job(BaseJob):
 class _GraphDefinition(JobDefinition):
     """One run of a `Job`, as the engine sees it."""
 
-    needs, codec = OF_GRAPHS, GraphCodec
+    codec = GraphCodec
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
         config = job.config

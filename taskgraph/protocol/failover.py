@@ -33,7 +33,7 @@ from typing import TypeAlias
 
 from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
-from taskgraph.program_needs import needs_of
+from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -328,7 +328,7 @@ class Failover:
     ----------
     sidecar_id
         The sidecar that this belongs to.
-    backups, placement, lease_s
+    backups, placement, needs, lease_s
         From the configuration of the job.
     """
 
@@ -338,13 +338,14 @@ class Failover:
         *,
         backups: int,
         placement: Placement,
+        needs: ProgramNeeds = OF_RUN,
         lease_s: float = 3.0,
         deciders: int = DECIDERS,
     ) -> None:
         self._deciders = deciders
         self._sidecar_id = sidecar_id
         self._backups = backups
-        self._placement, self._recovers_in_place = placement, needs_of(placement).recovers_in_place
+        self._placement, self._recovers_in_place = placement, needs.recovers_in_place
         self._lease_s = lease_s
         self._decisions: dict[Generation, Decision] = {}
         self._newest: Decision | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from taskgraph.ids import Host
-from taskgraph.program_needs import OF_TASKS, ProgramNeeds
+from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.lost_time import Ledger
 
@@ -86,7 +86,7 @@ class Pulse:
     hosts: list[Host]
     ledger: Ledger
     ranks_per_worker: int = 1
-    needs: ProgramNeeds = OF_TASKS
+    needs: ProgramNeeds = OF_RUN
     has_copies: bool = False
     expects_end: bool = False
 

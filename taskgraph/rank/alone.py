@@ -103,7 +103,7 @@ def _run(
         definition.use_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
-    if config.rehearse and not definition.needs.saves_process:
+    if config.rehearse and not definition.config.needs.saves_process:
         control.rehearse = worker.rehearse
     finished = False
     try:

@@ -115,8 +115,6 @@ class BaseJob:
                 _warn_of_no_effect(option, self._kind)
         if options.get("checkpoint") is None:
             self.config = with_place_of_command(self.config)
-        if self.config.uses_steps:
-            raise UsageError("placement='steps' is not one of buddy, dedicated")
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
         self._number: JobNumber | None = None

@@ -120,7 +120,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             _wait_for_launcher()
         return exit_without_mpi(refusal.status)
 
-    needs_threads = not (definition.needs.calls_engine or definition.needs.composes_graphs)  # the tasks of tg.run
+    needs = definition.config.needs
+    needs_threads = not (needs.calls_engine or needs.composes_graphs)  # the tasks of tg.run
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
@@ -393,7 +394,7 @@ def _worker(
 
 def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:
     """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
-    needs = definition.needs
+    needs = definition.config.needs
 
     # Not earlier: nothing recovers from a death during the start, so the launcher has to see it and end the job.
     if needs.recovers_in_place:

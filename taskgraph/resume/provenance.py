@@ -123,7 +123,7 @@ class Provenance:
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = _digest_of_code(function.__code__)
         # With `taskgraph.steps` a directory that the program has changed into is state, and no input.
-        self._command = [command_directory() if config.uses_steps else os.getcwd(), *sys.argv[1:]]
+        self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *sys.argv[1:]]
         self._digests: dict[str, str] = {}
         self._modules: dict[str, str] = {}
         self._num_modules = 0
@@ -170,7 +170,7 @@ class Provenance:
         """Return the edit, and when those tasks were saved that may come to any rank later."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = _edit_of(found, self._config) if found else self._edit
-        return edit, {} if self._config.uses_steps else _times_of(found)
+        return edit, _times_of(found) if self._config.needs.recovers_in_place else {}
 
     def _find(self, task: TaskId, summary: Summary) -> _Finding:
         origin = summary.origin
@@ -182,7 +182,7 @@ class Provenance:
         if origin.get("run", self._run) == self._run:
             return _Finding(task, short, False, [], [])
         modules = self._source()
-        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.uses_steps else {}
+        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
         has_other_source = origin["code"] != self._code or any(
             self._digest(modules.get(name, with_moves(path, moves))) != digest
             for name, (path, digest) in origin["source"].items()

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 from taskgraph.config import Config
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.program_needs import OF_TASKS, ProgramNeeds
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.placement import Placed
@@ -35,7 +34,7 @@ class JobDefinition:
     """A job as its driver has defined it, the same on every rank. A kind of program overrides what it needs.
 
     The engine calls the methods in the order in which they stand here. Where the engine itself has to behave
-    differently, it asks `needs`.
+    differently, it asks `Config.needs`.
 
     Attributes
     ----------
@@ -45,7 +44,6 @@ class JobDefinition:
         Tells the sampler what the program does. None: the worker knows that.
     """
 
-    needs: ClassVar[ProgramNeeds] = OF_TASKS
     codec: ClassVar[type[Codec]] = Codec
     linkages: Mapping[str, Linkage] = {}
     watched: Watched | None = None

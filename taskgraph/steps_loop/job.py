@@ -66,7 +66,7 @@ class StepsJob(BaseJob):
         # A check waits for its checkpoint before the next step. With backups that would be forever, because a
         # boundary is written once it is safe, and only the next boundary tells that.
         backups = 0 if config.check is not None else min(config.backups, ranks - 1)
-        self.config = replace(config, placement="steps", protect_every=1, inputs=inputs, backups=backups)
+        self.config = replace(config, protect_every=1, inputs=inputs, backups=backups)
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)

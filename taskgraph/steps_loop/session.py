@@ -25,7 +25,6 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
 from taskgraph.outputs.relocation import with_moved_files
-from taskgraph.program_needs import OF_STEPS
 from taskgraph.protocol import steps_actions as do
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest
@@ -546,8 +545,6 @@ class Session:
 
 class _StepsDefinition(JobDefinition):
     """A session, as the engine sees it."""
-
-    needs = OF_STEPS
 
     def __init__(self, session: Session, provenance: Provenance | None) -> None:
         super().__init__(

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph.config import from_environment
-from taskgraph.program_needs import OF_TASKS, ProgramNeeds
+from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.system.processes import Process, ancestors, children, name
 
 log = logging.getLogger(__name__)
@@ -254,7 +254,7 @@ def warn_of_mortality(
     ranks: int,
     environ: Mapping[str, str],
     argv: Sequence[str],
-    needs: ProgramNeeds = OF_TASKS,
+    needs: ProgramNeeds = OF_RUN,
     obstacle: Obstacle | None = None,
 ) -> None:
     """Log a warning if the death of one rank ends the job.

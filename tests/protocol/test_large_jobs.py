@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from taskgraph.config import Placement
 from taskgraph.ids import SidecarId
 from taskgraph.launch.mpirun import srun_line
+from taskgraph.program_needs import OF_RUN, OF_STEPS
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.ending import Ending
@@ -27,8 +28,8 @@ def first(ranks: int, per_host: int, placement: Placement = "buddy") -> Decision
     return initial_decision(dict(enumerate(hosts)), assign(ranks, hosts, 1, placement))
 
 
-def sidecar(decision: Decision, host: str, rank: int | None = None, placement: Placement = "buddy") -> Failover:
-    failover = Failover(SidecarId(attempt_id="run", host=host, rank=rank), backups=1, placement=placement)
+def sidecar(decision: Decision, host: str, rank: int | None = None, needs=OF_RUN) -> Failover:
+    failover = Failover(SidecarId(attempt_id="run", host=host, rank=rank), backups=1, placement="buddy", needs=needs)
     failover.process([Decided(decision)])
     return failover
 
@@ -53,7 +54,7 @@ def test_a_sidecar_takes_the_place_of_one_that_decides_and_dies():
 
 @pytest.mark.parametrize(("over", "is_lost"), [(None, True), (Over(0, 0), False)])
 def test_with_steps_the_first_host_ends_the_attempt_without_waiting_for_the_others(over: Over | None, is_lost: bool):
-    failover = sidecar(first(6, 2, "steps"), "n0", placement="steps")
+    failover = sidecar(first(6, 2), "n0", needs=OF_STEPS)
     assert FenceAndPublish(1) in failover.process(death(5))
     (action,) = failover.publish(1, HostState((), over=over))
     assert isinstance(action, Transact)

@@ -114,6 +114,7 @@ def interface() -> list[str]:
     lines += [
         f"option {field.name} = {field.default!r}"
         for field in dataclasses.fields(Config)
+        if field.name != "needs"
         if field.default is not dataclasses.MISSING
     ]
     with tempfile.TemporaryDirectory() as directory:

@@ -11,6 +11,7 @@ from typing import Any
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph.engine.sidecar import job_end
 from taskgraph.ids import SidecarId
+from taskgraph.program_needs import OF_RUN, OF_STEPS
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.failover import Failover
@@ -137,6 +138,7 @@ class World:
         failover = Failover(
             who,
             backups=plan.backups,
+            needs=OF_STEPS if plan.placement == "steps" else OF_RUN,
             placement=plan.placement,  # type: ignore[arg-type]
             lease_s=LEASE / MS,
             deciders=plan.deciders,

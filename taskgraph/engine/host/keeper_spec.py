@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from taskgraph.config import Config, Placement
 from taskgraph.ids import Host, Rank
-from taskgraph.program_needs import ProgramNeeds, needs_of
+from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.system.processes import Process
 from taskgraph.system.supervised import SupervisedAttempt
@@ -30,7 +30,7 @@ class KeeperSpec:
         The ranks of that host, in the order of their lines in the rank status.
     job_ranks
         The number of ranks on all hosts.
-    backups, placement
+    backups, placement, needs
         The options of the job.
     lease_s
         Seconds without a heartbeat after which the host is declared dead.
@@ -73,23 +73,19 @@ class KeeperSpec:
     several_machines: bool = False
     supervised: str | None = None
     supervisor: Process | None = None
+    needs: ProgramNeeds = OF_RUN
     writes_checkpoints: bool = False
     ends_launcher: bool = False
     for_rescue: Mapping[str, Any] = field(default_factory=dict)
 
     def config_for_rescue(self) -> Config:
         """Return these options."""
-        return Config(**{**self.for_rescue, "inputs": tuple(map(tuple, self.for_rescue["inputs"]))})
+        return Config(**{**self.for_rescue, "inputs": tuple(map(tuple, self.for_rescue["inputs"]))}, needs=self.needs)
 
     @property
     def attempt(self) -> SupervisedAttempt | None:
         """The attempt of a supervised run. None: no supervisor launches this job again."""
         return SupervisedAttempt.of(self.supervised)
-
-    @property
-    def needs(self) -> ProgramNeeds:
-        """What the program of the job needs."""
-        return needs_of(self.placement)
 
     def encode(self) -> str:
         """Return the configuration as JSON."""

@@ -331,7 +331,11 @@ class Keeper:
         sidecar_id = SidecarId(attempt_id=self._spec.attempt_id, host=self._spec.host)
         lease = HostLease(self._spec.host, Process.current(), self._spec.lease_s, lambda: self._host.all_stopped)
         failover = Failover(
-            sidecar_id, backups=self._spec.backups, placement=self._spec.placement, lease_s=self._spec.lease_s
+            sidecar_id,
+            backups=self._spec.backups,
+            placement=self._spec.placement,
+            needs=self._spec.needs,
+            lease_s=self._spec.lease_s,
         )
         departures = [DepartureWatch(self._directory, self._spec, self._rank_status)]
         slots, commits = SlotDir.open(self._directory.slots), CommitRecords.open(self._directory.commits)

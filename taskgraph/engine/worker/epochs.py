@@ -82,7 +82,7 @@ class Epochs:
         self.lookahead = Lookahead(rank, member, replicas, runner, transport, control)
         self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
-        is_timed = definition.needs.composes_graphs and bool(config.watch or config.balance)
+        is_timed = definition.config.needs.composes_graphs and bool(config.watch or config.balance)
         self.balancing = Balancing(
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
         )

@@ -108,13 +108,15 @@ class Worker:
             fast_commit=FastCommit,
         )
         codec = definition.codec()
-        self._runner = GraphRunner(codec) if definition.needs.composes_graphs else EpochRunner(codec)
+        self._runner = GraphRunner(codec) if definition.config.needs.composes_graphs else EpochRunner(codec)
         self._transport: Transport | None = None
         if connect is not None:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
-            self._transport.streams_copies = definition.needs.composes_graphs and self._transport.moves_in_background
+            self._transport.streams_copies = (
+                definition.config.needs.composes_graphs and self._transport.moves_in_background
+            )
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
         self._delays: Delays | None = None
@@ -184,7 +186,11 @@ class Worker:
         try:
             return self._run_generations()
         except JobEnded as ended:
-            if self._definition.needs.composes_graphs and ended.ending.task is not None and not ended.ending.lost:
+            if (
+                self._definition.config.needs.composes_graphs
+                and ended.ending.task is not None
+                and not ended.ending.lost
+            ):
                 self._settle_calls(max(self._member.committed, ended.ending.epoch or 0))
             raise
 
@@ -240,7 +246,7 @@ class Worker:
     @property
     def has_results(self) -> bool:
         """Whether this rank could be the main one of a job that has finished."""
-        if not self._definition.needs.gathers_results:
+        if not self._definition.config.needs.gathers_results:
             return self._decision.layout.primary(0) == self._rank
         return self._results.is_complete
 
@@ -461,7 +467,7 @@ class Worker:
             trace.hook("exit", (self._member.generation, exiting))
             trace.hook("commit.exiting", None)
         results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
-        if not self._definition.needs.gathers_results:
+        if not self._definition.config.needs.gathers_results:
             return self._member.exited()
         self._results.add(results)
         self._awaits_results = True

@@ -99,7 +99,7 @@ def _decide(attempt: SupervisedAttempt, config: Config, held: Mapping[Host, Inhe
     """Return where a relaunch on the hosts that hold snapshots would resume. None: a task has none."""
     names = list(held)
     hosts = [names[task % len(names)] for task in range(config.num_tasks)]
-    layout = assign(config.num_tasks, hosts, 0, "steps")
+    layout = assign(config.num_tasks, hosts, 0, "buddy")
     found = first_decision_after_relaunch(attempt.number, dict(enumerate(hosts)), layout, held, had_begun=True)
     return found if isinstance(found, Decision) else None
 

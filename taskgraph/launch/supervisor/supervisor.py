@@ -29,7 +29,7 @@ from taskgraph.launch.supervisor.replacement import Replacement
 from taskgraph.launch.supervisor.requests import StopRequest
 from taskgraph.launch.supervisor.running import LEAVE_S, Running, ignores_hangups
 from taskgraph.launch.supervisor.sweeper import sweeping
-from taskgraph.program_needs import OF_STEPS, OF_TASKS
+from taskgraph.program_needs import OF_RUN, OF_STEPS
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.protocol.strength import Plan, changes
@@ -187,7 +187,7 @@ class Supervisor:
             self._say(
                 f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs, and are slower"
             )
-        needs = OF_STEPS if attempt.has_state else OF_TASKS
+        needs = OF_STEPS if attempt.has_state else OF_RUN
         command = self._launch.command(plan, is_again=attempt.number > 0, needs=needs)
         return Running(attempt, plan, command, self._launch.environ_of_ranks)
 

@@ -114,7 +114,7 @@ def remove_cancelled(host: Host, attempt: SupervisedAttempt) -> None:
 def remove_of_other_ranks(host: Host, attempt: SupervisedAttempt, ranks: int) -> None:
     """Remove the snapshots of a program with `taskgraph.steps` that had more ranks. They are in a checkpoint."""
     for directory, spec in directories(shared_memory(), attempt.supervisor_id):
-        if spec.host == host and spec.placement == "steps" and spec.job_ranks != ranks:
+        if spec.host == host and not spec.needs.recovers_in_place and spec.job_ranks != ranks:
             end_all(directory)
             remove(directory)
 

@@ -154,6 +154,7 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
         ranks=site.local,
         backups=config.backups,
         placement=config.placement,
+        needs=config.needs,
         lease_s=crowds.lease_s(config.lease_s, len(site.hosts)),
         job_ranks=len(site.hosts),
         abort_grace_s=config.abort_grace_s,
@@ -173,7 +174,7 @@ def _for_rescue(config: Config) -> dict[str, object]:
     if config.checkpoint is None or config.needs.recovers_in_place:
         return {}
     place = locate(config.checkpoint, os.environ)
-    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s", "placement", "other_ranks"
+    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s", "other_ranks"
     url = place.path if place.is_local else config.checkpoint  # the program may have changed its directory
     return {name: getattr(config, name) for name in names} | {"checkpoint": url}
 

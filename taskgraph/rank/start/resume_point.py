@@ -187,7 +187,7 @@ def compare_with_checkpoint(
     CheckpointError
         The store cannot be read.
     """
-    manifest = ask(store, partial(store.manifest, name)) if definition.needs.saves_process else None
+    manifest = ask(store, partial(store.manifest, name)) if definition.config.needs.saves_process else None
     if manifest is None:
         return lambda conclude: None
     summaries = {task: read_summary(store, manifest, template_of(task, manifest.num_tasks)) for task in tasks}

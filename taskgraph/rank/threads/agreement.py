@@ -45,7 +45,7 @@ class JobThreads:
     """
 
     def __init__(self, definition: JobDefinition, communicator: Intracomm | None, site: Site | None) -> None:
-        self._needs, self._communicator, self._site = definition.needs, communicator, site
+        self._needs, self._communicator, self._site = definition.config.needs, communicator, site
         self._attempt = None if site is None else site.attempt
         self._sets_count = not self._needs.calls_engine or definition.config.threads is not None
         self._setting = "threads" if self._sets_count else OPENMP
