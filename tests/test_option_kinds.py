@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 
 import taskgraph as tg
@@ -12,6 +15,8 @@ from taskgraph.run_loop.api import _configure
 from taskgraph.run_loop.program import Program
 from taskgraph.steps_loop.job import StepsJob
 
+PACKAGE = Path(tg.__file__).parent
+FOLDERS = {ProgramKind.GRAPH: {"graph"}, ProgramKind.RUN: {"run_loop"}, ProgramKind.STEPS: {"steps_loop", "outputs"}}
 KEYWORDS = [option for option, values in VALUES.items() if values.is_keyword]
 LACKING = [(option, kind) for option in KINDS for kind in ProgramKind if kind not in KINDS[option]]
 SAMPLES = {"etcd": "localhost:1", "faults": "kill rank=1 epoch=1", "check": CheckPlan(0, 1, 1, "check").encode()}
@@ -61,6 +66,16 @@ def test_a_keyword_changes_the_job_or_is_named(option, kind, caplog):
     else:
         assert given == without or option == "seed"
         assert f"{option}= has no effect on {kind.value}" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ProgramKind)
+def test_code_that_a_kind_runs_reads_each_of_its_options(kind):
+    foreign = set().union(*FOLDERS.values()) - FOLDERS[kind]
+    files = [path for path in PACKAGE.glob("*/**/*.py") if path.relative_to(PACKAGE).parts[0] not in foreign]
+    source = "".join(path.read_text(encoding="utf-8") for path in files)
+    read = set(re.findall(r'(?:config\.|from_environment\(")(\w+)', source))
+    read_by_config = {"array", "etcd_password", "etcd_password_file"}
+    assert {option for option in VALUES if kind in KINDS[option]} - read - read_by_config == set()
 
 
 @pytest.mark.parametrize(("option", "kind"), [case for case in LACKING if case[0] in VALUES])
