@@ -31,7 +31,7 @@ RING = """
                 ctx.compose(self.add, ins=[ctx.inbound(left, tag, delay=delay) for tag in range(channels)])
 
         def send(self, ins, outs):
-            time.sleep(0.05)
+            time.sleep(1 if self.ctx.task_id == 1 else 0)  # the victim receives nothing while it is flooded
             for out in outs:
                 out.put([np.ones(2000) for _ in range(arrays)])
 
@@ -53,7 +53,7 @@ RING = """
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("channels", "arrays", "delay"), [(1, 200, 0), (200, 1, 2)], ids=["many arrays", "burst"])
 def test_a_job_survives_the_death_of_a_flooded_rank(mpirun, channels, arrays, delay):
-    env = FEW_FRAGMENTS | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=3"}
+    env = FEW_FRAGMENTS | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=3 phase=send"}
     done = mpirun.run(RING, ranks=3, args=[channels, arrays, delay], env=env, ulfm=True)
     assert (done.status, done.stdout) == (0, "[400000.]\n"), done
     assert "takes over" in done.stderr
