@@ -94,6 +94,9 @@ WAITING = Part(CALLS)
 LOOP = Part("(state of a loop)")
 """One of the parts without a name that the state of a loop consists of (`SavedParts`)."""
 
+OBJECTS = Part("(protected objects)")
+"""One of those of the objects of a graph (`taskgraph.snapshots.object_index`)."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
@@ -169,7 +172,7 @@ def parts_of_file(
     at = len(state)
     waiting = without_calls(contents[at]) if final else contents[at]
     calls, more = [waiting] if len(waiting) else [], contents[at + 1 :]
-    return (*state, *[WAITING] * len(calls), *[LOOP] * len(more)), [*contents[:at], *calls, *more]
+    return (*state, *[WAITING] * len(calls), *[OBJECTS if state else LOOP] * len(more)), [*contents[:at], *calls, *more]
 
 
 def _describe(name: str, array: np.ndarray[Any, Any]) -> Part:

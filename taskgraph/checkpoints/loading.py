@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.checkpoints.candidates import ask, pass_over, refuse_too_new
-from taskgraph.checkpoints.file import LOOP, WAITING, Part, memory_of
+from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Part, memory_of
 from taskgraph.checkpoints.reading import Values, read_summary
 from taskgraph.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.checkpoints.values import dtype_of
@@ -27,7 +27,7 @@ class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
     """The state of all tasks after some step or epoch: ``checkpoint[task]["name"]``.
 
     For a loop, each task maps its variables, and paths within them, to their values (`Values`). For a graph, each task
-    is a dictionary keyed by the names passed to `protect`; state with a ``save`` function appears as the bytes that it
+    does the same for the names passed to `protect`; state with a ``save`` function appears as the bytes that it
     returned. Every access reads the file and returns new arrays.
 
     Attributes
@@ -77,7 +77,7 @@ class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
     def _read(self, task: TaskId) -> Mapping[str, Any]:
         with self._store.open_task(self._manifest, task) as reader:
             parts = reader.head.parts
-            if LOOP in parts:
+            if LOOP in parts or OBJECTS in parts:
                 return Values(self._store, self._manifest, task, reader)
             values = [_room(part, length) for part, length in zip(parts, reader.head.lengths, strict=True)]
             reader.fill([memory_of(value) if isinstance(value, np.ndarray) else value for value in values])

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import importlib.util
 import json
-from collections.abc import Callable, Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.checkpoints.file import LOOP, Reader
+from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Reader
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.checkpoints.values import SEQUENCES, Node, children, dtype_of, form_of, leaves, numbers_in
 from taskgraph.errors import CheckpointDamaged, CheckpointError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, few
 from taskgraph.protocol.summary import Summary
+from taskgraph.snapshots.object_index import MARK, ObjectIndex
 
 _GLOBAL = "global "
 
@@ -39,8 +41,38 @@ def read_summary(store: CheckpointStore, manifest: Manifest, task: TaskId) -> Su
     return store.patiently(read)
 
 
+def _table(reader: Reader, first: int, numbers: Sequence[int]) -> dict[str, Node]:
+    """Read a table. `numbers` are the parts that it refers to, counted from `first`, and last its own."""
+
+    def with_part(node: dict[str, Any]) -> dict[str, Any]:
+        is_array = type(node.get("array")) is int and type(node.get("strides")) is list  # no variable's node is a list
+        return node | {"part": first + numbers[node["array"]]} if is_array else node
+
+    return dict(json.loads(reader.read(first + numbers[-1]), object_hook=with_part))
+
+
+def _table_of_graph(reader: Reader) -> dict[str, Node]:
+    """Return the nodes of all that a task has protected: its objects, its arrays, and the bytes of ``save``."""
+    head, table = reader.head, dict[str, Node]()
+    first = head.parts.index(OBJECTS)
+    for at, (part, length) in enumerate(zip(head.parts[:first], head.lengths, strict=False)):
+        node = {"array": at, "part": at, "offset": 0}
+        if part.shape is not None:
+            faster = (
+                part.shape[:axis] if part.order == "F" else part.shape[axis + 1 :] for axis in range(len(part.shape))
+            )
+            strides = [dtype_of(part.dtype).itemsize * math.prod(axes) for axes in faster]
+            table[part.name] = node | {"dtype": part.dtype, "shape": part.shape, "strides": strides, "type": "array"}
+        elif length > len(MARK) and reader.read(at, 0, len(MARK)) == MARK:
+            index = ObjectIndex.decode(reader.read(at))
+            table |= _table(reader, first + index.start, index.numbers)
+        elif part != WAITING:
+            table[part.name] = node | {"dtype": "u1", "shape": [length], "strides": [1], "type": "bytes"}
+    return table
+
+
 class Values(Mapping[str, Any]):
-    """The variables of one task of a loop program: ``values["U"]``, ``values["model.layers[0].w"]``.
+    """The variables of one task: ``values["U"]``, ``values["model.layers[0].w"]``.
 
     Each access reads what lies below that path, and nothing else. An object comes as a dictionary of its attributes,
     without those that only the program can read. A distributed array comes as a whole, from the files of all its tasks.
@@ -62,19 +94,22 @@ class Values(Mapping[str, Any]):
 
     def __init__(self, store: CheckpointStore, manifest: Manifest, task: TaskId, reader: Reader) -> None:
         self._store, self._manifest, self._task = store, manifest, task
-        self._first = reader.head.parts.index(LOOP)
-        self._summary = summary_of(reader)
-        self.step = self._summary and self._summary.step
+        self._is_old = reader.head.format < 3
+        summary = summary_of(reader)
+        self.step = summary and summary.step
         self.table: dict[str, Node] = {}
         self._others: dict[TaskId, Values] = {task: self}
-        if self._summary is not None and self._summary.table is not None:
-            try:
-                self.table = dict(json.loads(reader.read(self._first + self._summary.table)))
-            except (TypeError, ValueError, RecursionError) as error:
-                raise CheckpointDamaged(f"its table cannot be read: {error!r}") from error
+        try:
+            if OBJECTS in reader.head.parts:
+                self.table = _table_of_graph(reader)
+            elif summary is not None and summary.table is not None:
+                self.table = _table(reader, reader.head.parts.index(LOOP), (*summary.parts, summary.table))
+        except (LookupError, TypeError, ValueError, RecursionError) as error:
+            raise CheckpointDamaged(f"its table cannot be read: {error!r}") from error
 
     def __repr__(self) -> str:
-        return f"<task {self._task} at step {self.step}: {', '.join(self.table) or 'no values'}>"
+        step = "" if self.step is None else f" at step {self.step}"
+        return f"<task {self._task}{step}: {', '.join(self.table) or 'no values'}>"
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -105,7 +140,7 @@ class Values(Mapping[str, Any]):
         """Return the node at a path. The word ``global`` may be left out, and ``["key"]`` stands for ``['key']``."""
         for node in self._find(path):
             return self._follow(node)
-        if self._summary is None:
+        if self._is_old:
             raise KeyError(
                 f"{path}: this checkpoint has the old format 2, which only the program that wrote it can read"
             )
@@ -176,14 +211,12 @@ class Values(Mapping[str, Any]):
         return whole
 
     def _array(self, node: Node, reader: Reader) -> NDArray[Any]:
-        assert self._summary is not None
         dtype, shape, strides = dtype_of(node["dtype"]), node["shape"], node["strides"]
         if 0 in shape:
             return np.empty(shape, dtype)
         spans = [stride * (length - 1) for stride, length in zip(strides, shape, strict=True)]
         low, high = sum(span for span in spans if span < 0), sum(span for span in spans if span > 0) + dtype.itemsize
-        part = self._first + self._summary.parts[node["array"]]
-        memory = reader.read(part, node["offset"] + low, node["offset"] + high)
+        memory = reader.read(node["part"], node["offset"] + low, node["offset"] + high)
         array: NDArray[Any] = np.ndarray(shape, dtype, memory, -low, strides)
         return array if array.flags.c_contiguous or array.flags.f_contiguous else array.copy()
 

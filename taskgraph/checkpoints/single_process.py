@@ -296,18 +296,28 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _copy_all(self, order: do.TakeSnapshot, replicas: Replicas, *, final: bool) -> tuple[Name, Tasks]:
         name = Name(order.boundary, self._run, 0)
+        copies: dict[int, tuple[Memory, object]] = {}  # by id: tasks have the very same parts of replicated state
         return name, [
-            self._copy(name, replicas, snapshot.task, committed_called, final=final)
+            self._copy(name, replicas, snapshot.task, committed_called, copies, final=final)
             for snapshot, committed_called in zip(order.snapshots, order.committed_called, strict=True)
         ]
 
     def _copy(
-        self, name: Name, replicas: Replicas, task: TaskId, committed_called: Epoch, *, final: bool
+        self,
+        name: Name,
+        replicas: Replicas,
+        task: TaskId,
+        committed_called: Epoch,
+        copies: dict[int, tuple[Memory, object]],
+        *,
+        final: bool,
     ) -> tuple[Head, list[Memory]]:
-        parts = [
-            memory_of(part.copy(order="K")) if isinstance(part, np.ndarray | DeviceMemory) else part
-            for part in replicas.parts(task)
-        ]
+        parts = replicas.parts(task)
+        for at, part in enumerate(parts):
+            if isinstance(part, np.ndarray | DeviceMemory):
+                if id(part) not in copies:
+                    copies[id(part)] = memory_of(part.copy(order="K")), part
+                parts[at] = copies[id(part)][0]
         kept, contents = parts_of_file(describe(replicas[task].state), parts, final=final)
         head = Head(
             job=self._config.name,

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from taskgraph.checkpoints.beginning import differences
-from taskgraph.checkpoints.file import LOOP, WAITING, Head, Part, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Head, Part, describe, memory_of, parts_of_file
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
@@ -144,9 +144,9 @@ class CheckpointReader:
         """
         head, strings = self._store.patiently(lambda: self._read(name, replica))
         if WAITING not in head.parts:
-            strings.insert(len(replica.saved), bytearray())
+            strings.insert(len(replica.state) - len(replica.arrays), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
-            strings[len(replica.saved)] = bytearray()
+            strings[len(replica.state) - len(replica.arrays)] = bytearray()
         replica.load(strings, head.made, from_file=True)
         return head.delivered
 
@@ -199,12 +199,14 @@ class CheckpointReader:
 
 def _compare(name: Name, replica: Replica, head: Head) -> None:
     own = describe(replica.state)
-    named = tuple(part for part in head.parts if part not in (WAITING, LOOP))
+    named = tuple(part for part in head.parts if part not in (WAITING, LOOP, OBJECTS))
     if named == own and (LOOP in head.parts) == (replica.framework.parts is not None):
         return
     differ = [pair for pair in zip(own, named, strict=False) if pair[0] != pair[1]]
     mine, theirs = (
-        (part.describe() for part in differ[0]) if differ else (f"{len(own)} parts", f"{len(head.parts)} parts")
+        (part.describe() for part in differ[0])
+        if differ
+        else (f"{len(own)} parts", f"{len(named) or len(head.parts)} parts")
     )
     raise UsageError(
         f"task {replica.id} protects {mine}, but checkpoint {name} holds {theirs}: "

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from taskgraph.checkpoints.file import LOOP
+from taskgraph.checkpoints.file import LOOP, OBJECTS
 from taskgraph.checkpoints.heartbeat import find_live, first_heartbeat
 from taskgraph.checkpoints.loading import load_checkpoint
 from taskgraph.checkpoints.reading import Values, read_summary
@@ -164,12 +164,13 @@ def _lines_of_task(store: CheckpointStore, manifest: Manifest, task: int, most: 
     """Describe the file of a task, with at most so many values of a loop."""
     with store.open_task(manifest, task) as reader:
         head = reader.head
-        values = Values(store, manifest, task, reader) if LOOP in head.parts else None
+        values = Values(store, manifest, task, reader) if LOOP in head.parts or OBJECTS in head.parts else None
     if values is None:
         parts = zip(head.parts, head.lengths, strict=True)
         yield f"  task {task}: " + "; ".join(f"{part.describe()} ({length} bytes)" for part, length in parts)
         return
     where = "format 2, which only the program can read" if head.format < 3 else f"step {values.step}"
+    where = f"epoch {head.boundary}" if OBJECTS in head.parts else where
     yield f"  task {task}: {where}, {sum(head.lengths):,} bytes"
     rows = [row for name, node in values.table.items() for row in leaves(name, node)]
     shown = rows if most is None else sorted(rows, key=lambda row: -bytes_of(row[1]))[:most]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from taskgraph._native.committer import Committer
@@ -77,7 +76,7 @@ class HostSnapshots:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
         self.release(replica.id)
         at_once = not generations_before(self._generation)
-        form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.framework.parts is not None)
+        form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.has_unnamed_parts)
         if replica.framework.shared:  # the references to its pieces are one more part
             shared = replica.shared_arrays
             form = replace(form, sizes=tuple(size * (at not in shared) for at, size in enumerate(form.sizes)))
@@ -114,14 +113,18 @@ class HostSnapshots:
 
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
+        stored: dict[int, tuple[Digest, object]] = {}  # by id: tasks have the very same pieces of replicated state
         for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True):
             task, boundary, generation, exit_status = snapshot
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
             replica = replicas[task]
             if replica.calls or replica.in_flight or not writer.repeat(boundary, generation, noted):
                 parts = replicas.parts(task)
-                if shared := replica.shared_among(parts):
-                    parts = without_pieces(parts, shared, partial(self._packs.add, boundary, generation))
+                if shared := {at: id(parts[at]) for at in replica.shared_parts}:
+                    if new := {key: parts[at] for at, key in shared.items() if key not in stored}:
+                        digests = self._packs.add(boundary, generation, list(map(as_piece, new.values())))
+                        stored.update(zip(new, zip(digests, new.values(), strict=True), strict=True))
+                    parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
                     noted |= REFERENCES
                 self._write(writer, snapshot, noted, parts)
                 if replica.has_only_arrays:
@@ -177,24 +180,19 @@ class HostSnapshots:
         return committed_called_of(found.note)
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
-        """Fill the arrays of a task, and return its other parts. A loop copies large ones straight to their place."""
-        if has_references(snapshot.note):
-            return self._read_with_pieces(snapshot, replica)
-        if replica.framework.parts is None or replica.arrays or snapshot.size <= LARGE_STATE:
+        """Fill the arrays of a task, and return its other parts. Large ones are views, to be copied only once."""
+        if not has_references(snapshot.note) and (not replica.has_unnamed_parts or snapshot.size <= LARGE_STATE):
             return self._slots.read(snapshot, replica.arrays)
-        return self._slots.view(snapshot)
-
-    def _read_with_pieces(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
         contents = contents_of(self._slots, snapshot)
         if isinstance(contents, Refusal):
             return contents
-        if replica.framework.parts is not None and not replica.arrays and sum(map(len, contents.parts)) > LARGE_STATE:
-            return contents.parts
         count = len(replica.arrays)
         if [array.nbytes for array in replica.arrays] != list(map(len, contents.parts[:count])):
             return Refusal.OTHER_FORM
         for array, part in zip(replica.arrays, contents.parts, strict=False):
             memory_of(array)[:] = part
+        if replica.has_unnamed_parts and sum(map(len, contents.parts)) > LARGE_STATE:
+            return contents.parts[count:]
         return contents._replace(parts=contents.parts[count:]).copies(self._slots)
 
     def note_calls(self, task: TaskId, calls_done: int) -> None:

@@ -81,7 +81,7 @@ class CarriedValues:
     ) -> None:
         self.replica, self.digests = replica, digests_of(replica)
         self._id, self._task, self._on_news = replica.id, replica.task, on_news
-        self._saved = [saved for saved in replica.saved if saved.objects is None]
+        self._saved = replica.saved
         if self._saved:  # what a closure or a method of a model refers to
             self.digests.add_protected(saved.save for saved in self._saved)
         self._first = self._at_boundary = self.digests.of_all(cache)

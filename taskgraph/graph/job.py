@@ -10,6 +10,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from numpy.typing import NDArray
+
 from taskgraph.config import Placement, Resuming
 from taskgraph.engine.site import conclude
 from taskgraph.errors import UsageError
@@ -25,7 +27,7 @@ from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
 from taskgraph.snapshots.replica import Replica
-from taskgraph.tasks.framework import Framework, Saved
+from taskgraph.tasks.framework import Framework, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 
@@ -234,11 +236,12 @@ class _GraphDefinition(JobDefinition):
         return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
-        state = framework.close_init()
+        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {**framework.close_init()}
+        saved = None
         if objects := framework.take_objects():
-            saved = ProtectedObjects(task, framework, objects)
-            state[", ".join(objects)] = Saved(saved.save, saved.load, saved)
-        return Replica(framework.task_id, task, framework, state)
+            saved = ProtectedObjects(task, framework, objects, is_readable=self.config.checkpoint is not None)
+            state[", ".join(objects)] = saved
+        return Replica(framework.task_id, task, framework, state, saved)
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
         self._job._encoded = results

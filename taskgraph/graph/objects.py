@@ -1,21 +1,17 @@
 """Save and restore the objects that a task protects, by the same means as the variables of a loop.
 
-All objects of a task are one part of its snapshot, and one pickle. So an optimizer still refers to the parameters of
+All objects of a task are one pickle, apart from their large values. So an optimizer still refers to the parameters of
 its model after a restore, also if the two are protected under different names.
 """
 
 from __future__ import annotations
 
-import pickle
-import struct
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
-from itertools import accumulate
 from types import FrameType, GeneratorType
 
 import numpy as np
 
-from taskgraph.checkpoints.file import memory_of
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
@@ -25,15 +21,13 @@ from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
-from taskgraph.state.packed import Large, Packed
+from taskgraph.state.packed import Large, Packed, Places, from_parts
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
 from taskgraph.state.walk import Rules, Unkeepable, walk
 from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, SavedObjects
+from taskgraph.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
 from taskgraph.tasks.task import Task
-
-_OFFSET = struct.Struct("<Q")
 
 
 class _ObjectState(LoopState):
@@ -45,6 +39,7 @@ class _ObjectState(LoopState):
 
     def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
         self._objects = dict(objects)
+        self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
         self.outside = Outside()
         self.outside.objects["(framework)"] = framework
         super().__init__((), task)
@@ -61,7 +56,25 @@ class _ObjectState(LoopState):
         without_task = Shortcuts(summary=lambda value: 0 if value is self._task else None)
         return entries_of(slots, self._all_paths(), digests=digests, shortcuts=without_task)
 
-    def shared_among(self, large: Sequence[Large], names: Set[str]) -> list[int]:
+    def to_parts(self, shared_names: Set[str], *, is_readable: bool) -> ObjectParts:
+        """Return the state. With `is_readable` it has a table of paths, by which other programs read a checkpoint."""
+        state = self.take(is_readable=is_readable)
+        large = (*state.large, state.table) if is_readable else state.large
+        parts = self._places.parts(state._replace(large=large))
+        position = {id(part): at for at, part in enumerate(parts)}
+        numbers = [position[id(one)] for one in large]
+        if abs(state.nbytes - self._nbytes) > state.nbytes / 16:  # finding the sizes takes a walk
+            self._nbytes, self.last_sizes = state.nbytes, self.sizes()
+        shared = self._shared_among(state.large, shared_names) if shared_names else ()
+        return ObjectParts(parts, numbers if is_readable else (), [numbers[at] for at in shared])
+
+    def from_parts(self, parts: Sequence[Stored]) -> None:
+        """Restore what `to_parts` has returned."""
+        pickled, large = from_parts(parts)
+        views = (np.frombuffer(memoryview(part).toreadonly(), np.uint8) for part in large)
+        self.restore(Packed(pickled, tuple(views)), needs_all=True)
+
+    def _shared_among(self, large: Sequence[Large], names: Set[str]) -> list[int]:
         """Return the indices of the large values that belong to the objects with these names.
 
         A copy that an adapter has made does not show where it comes from, so it counts as theirs.
@@ -85,6 +98,9 @@ class _ObjectState(LoopState):
 
     def _variables(self) -> dict[str, object]:
         return dict(self._objects)
+
+    def _readable(self, variables: Mapping[str, object], outside: object) -> dict[str, object]:
+        return dict(variables)
 
     def _find(self, roots: Mapping[str, object]) -> Found:
         self._leave_out += (Framework, Context)
@@ -125,8 +141,10 @@ class ProtectedObjects(SavedObjects):
         An object cannot be restored in place.
     """
 
-    def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
-        self._task, self._task_id = task, framework.task_id
+    def __init__(
+        self, task: Task, framework: Framework, objects: Mapping[str, object], *, is_readable: bool = False
+    ) -> None:
+        self._task, self._task_id, self._is_readable = task, framework.task_id, is_readable
         self._shared_names = framework.shared & objects.keys()
         load_adapters()
         with self._explained():
@@ -169,22 +187,20 @@ class ProtectedObjects(SavedObjects):
                     "Change it in place, or protect a dict that holds it"
                 )
 
-    def save(self) -> bytes:
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each object when they were last saved."""
+        return self._state.last_sizes
+
+    def save(self) -> ObjectParts:
         """Return the state of the objects."""
         self.check_names()
         with self._explained():
-            state = self._state.take()
-        parts = [*map(_bytes_of, state.large), state.pickled]
-        if self._shared_names:
-            starts = [0, *accumulate(map(len, parts))]
-            shared = (range(*starts[at : at + 2]) for at in self._state.shared_among(state.large, self._shared_names))
-            self.shared = [one for one in shared if len(one) >= SHORTEST_PIECE]
-        return _joined(parts)
+            return self._state.to_parts(self._shared_names, is_readable=self._is_readable)
 
-    def load(self, data: bytes) -> None:
+    def load(self, parts: Sequence[Stored]) -> None:
         """Restore the objects in place, and their names, which an interrupted epoch may have changed."""
         with self._explained():
-            self._state.restore(_split(data), needs_all=True)
+            self._state.from_parts(parts)
         for names, root in self._names:
             for name in names:
                 assign(self._task, name, root)
@@ -214,29 +230,3 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         )
     else:
         yield value
-
-
-def _joined(parts: Sequence[bytes | memoryview]) -> bytes:
-    """Join the large values and the pickle with a table of their lengths, followed by the offset of that table.
-
-    The pickle's length varies, so it comes after the large values. They then stay in their blocks of the snapshot, of
-    which only the changed ones are stored and sent.
-    """
-    lengths = [len(part) for part in parts]
-    return b"".join([*parts, pickle.dumps(lengths), _OFFSET.pack(sum(lengths))])
-
-
-def _bytes_of(value: Large) -> bytes | memoryview:
-    if isinstance(value, bytes):
-        return value
-    return memory_of(value if isinstance(value, np.ndarray) else value.copy())
-
-
-def _split(data: bytes) -> Packed:
-    """Return the state that `_joined` was given. Its large values are views of `data`."""
-    (table,) = _OFFSET.unpack(data[-_OFFSET.size :])
-    parts, start = [], 0
-    for length in pickle.loads(data[table : -_OFFSET.size]):
-        parts.append(np.frombuffer(data, np.uint8, length, start))
-        start += length
-    return Packed(parts[-1].tobytes(), tuple(parts[:-1]))

@@ -52,7 +52,7 @@ class SharedValues:
     def _begin(self) -> TaskDigests:
         for cls in {type(replica.task) for replica in self._primaries}:
             self._follow(cls)
-        saved = [one for replica in self._primaries for one in replica.saved if one.objects is None]
+        saved = [one for replica in self._primaries for one in replica.saved]
         for function in (function for one in saved for function in (one.save, one.load)):
             code = getattr(function, "__code__", None)
             for name in () if code is None else _names_in(code):  # the task protects these by its own functions

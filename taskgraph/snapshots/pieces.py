@@ -3,7 +3,7 @@
 The pieces of a boundary lie in *packs*, which are slots of no task (`taskgraph.snapshots.packs`). A pack begins with
 an index, which has the digest and the length of each piece. The pieces follow, each at a multiple of 64.
 
-A snapshot with pieces says so in its note. They are cut out of its parts, and a further, last part refers to each
+A snapshot with pieces says so in its note. Their parts are left empty, and a further, last part refers to each
 (`PieceReference`). So the snapshot is the same on each host, wherever the pieces lie there.
 
 Keepers use this too, so it imports nothing that needs tasks or NumPy.
@@ -26,15 +26,14 @@ from taskgraph.snapshots.slots import SlotDir
 
 INDEX_ENTRY = struct.Struct(f"<{DIGEST_BYTES}sQ")
 
-_REFERENCE = struct.Struct(f"<QQ{DIGEST_BYTES}s")
+_REFERENCE = struct.Struct(f"<Q{DIGEST_BYTES}s")
 _LINE = 64
 
 
 class PieceReference(NamedTuple):
-    """A piece of a snapshot: the part that it belongs to, its offset in what is left of that part, and its digest."""
+    """A piece of a snapshot: which part it is, and its digest."""
 
     part: int
-    at: int
     digest: Digest
 
 

@@ -11,9 +11,10 @@ from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.snapshots.object_index import ObjectIndex, parts_of_objects
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored
+from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored, size_of_part
 from taskgraph.tasks.in_flight import InFlight
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.task import Task
@@ -27,10 +28,14 @@ class Replica:
     ----------
     state
         The protected state, by name, in the order declared.
+    objects
+        The objects that the task has protected, if there are any. They come last in `state`.
     arrays, saved
-        The arrays of the protected state, and the rest of it.
+        The arrays of the protected state, and what the task's own functions save.
     saved_bytes
-        The size of each of the rest when it was last saved, by name.
+        The size of each of the latter when it was last saved, by name.
+    shared_parts
+        The positions of the pieces of shared state in what `parts` has returned last.
     names
         The names by which the task refers to the arrays.
     check_first_epoch
@@ -52,7 +57,9 @@ class Replica:
     id: TaskId
     task: Task
     framework: Framework
-    state: Mapping[str, NDArray[Any] | Saved]
+    state: Mapping[str, NDArray[Any] | Saved | SavedObjects]
+    objects: SavedObjects | None = None
+    shared_parts: Sequence[int] = field(init=False, default=())
     arrays: list[NDArray[Any]] = field(init=False)
     saved: list[Saved] = field(init=False)
     saved_bytes: dict[str, int] = field(init=False, default_factory=dict)
@@ -68,17 +75,27 @@ class Replica:
     @property
     def has_only_arrays(self) -> bool:
         """Whether the state consists of the same arrays at every boundary."""
-        return not self.saved and self.framework.parts is None
+        return len(self.arrays) == len(self.state) and self.framework.parts is None
+
+    @property
+    def has_unnamed_parts(self) -> bool:
+        """Whether a snapshot has any number of parts after the waiting calls."""
+        return len(self.arrays) + len(self.saved) < len(self.state) or self.framework.parts is not None
 
     @property
     def nbytes(self) -> int:
         """The size of the state, as it was last saved."""
-        return sum(array.nbytes for array in self.arrays) + sum(self.saved_bytes.values())
+        return sum(self.sizes().values())
 
-    @property
-    def objects(self) -> SavedObjects | None:
-        """The protected objects that are no arrays, if there are any. They come last."""
-        return self.saved[-1].objects if self.saved else None
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each protected value, as it was last saved."""
+        sizes: dict[str, int] = {}
+        for name, value in self.state.items():
+            if isinstance(value, SavedObjects):
+                sizes |= value.sizes()
+            else:
+                sizes[name] = self.saved_bytes.get(name, 0) if isinstance(value, Saved) else value.nbytes
+        return sizes
 
     def __post_init__(self) -> None:
         self.calls, self.in_flight = CommitCalls(self.task), InFlight(self.task)
@@ -87,7 +104,7 @@ class Replica:
         self.overrides_committed = getattr(self.task.committed, "__func__", None) is not Task.committed
 
     def parts(self) -> list[Any]:
-        """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then `SavedParts`.
+        """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then the unnamed ones.
 
         Calls user code.
 
@@ -96,16 +113,30 @@ class Replica:
         UsageError
             A ``save`` function did not return bytes.
         """
-        parts: list[Any] = [*self.arrays]
+        named: list[Any] = [*self.arrays]
+        unnamed: list[Any] = []
+        shared, first = list(self.shared_arrays), len(self.state) + 1
         for name, value in self.state.items():
-            if isinstance(value, Saved):
+            if isinstance(value, SavedObjects):
+                saved, start = value.save(), len(unnamed)
+                unnamed += saved.parts
+                shared += [first + start + at for at in saved.shared]
+                named.append(ObjectIndex(start, len(unnamed), saved.numbers).encode())
+            elif isinstance(value, Saved):
                 data = value.save()
                 if not isinstance(data, bytes | bytearray | memoryview):
                     raise UsageError(f"save of {name!r} in task {self.id} returned {type(data).__name__}, not bytes")
-                parts.append(data)
+                if name in self.framework.shared:
+                    shared.append(len(named))
+                named.append(data)
                 self.saved_bytes[name] = len(data)
-        more = self.framework.parts
-        return [*parts, self.in_flight.save(self.calls.save()), *([] if more is None else more.save())]
+        named.append(self.in_flight.save(self.calls.save()))
+        if self.framework.parts is not None:
+            unnamed += self.framework.parts.save()
+            shared += [first + at for at in self.framework.parts.shared()]
+        parts = named + unnamed
+        self.shared_parts = [at for at in shared if size_of_part(parts[at]) >= SHORTEST_PIECE]
+        return parts
 
     @property
     def shared_arrays(self) -> dict[int, int]:
@@ -114,28 +145,15 @@ class Replica:
         sizes = {at: self.arrays[at].nbytes for at, name in enumerate(names) if name in self.framework.shared}
         return {at: size for at, size in sizes.items() if size >= SHORTEST_PIECE}
 
-    def shared_among(self, parts: Sequence[Any]) -> dict[int, Sequence[range]]:
-        """Return the ranges of bytes that are pieces of shared state, by position in what `parts` has just returned."""
-        whole: list[int] = []
-        shared: dict[int, Sequence[range]] = {}
-        if self.framework.shared:
-            whole += self.shared_arrays
-            named = [(name, value) for name, value in self.state.items() if isinstance(value, Saved)]
-            for at, (name, saved) in enumerate(named, len(self.arrays)):
-                if saved.objects is not None and saved.objects.shared:
-                    shared[at] = saved.objects.shared
-                elif saved.objects is None and name in self.framework.shared:
-                    whole.append(at)
-        if self.framework.parts is not None:
-            whole += [len(self.state) + 1 + at for at in self.framework.parts.shared()]
-        sizes = {at: len(parts[at]) if isinstance(parts[at], bytes | bytearray) else parts[at].nbytes for at in whole}
-        return shared | {at: [range(size)] for at, size in sizes.items() if size >= SHORTEST_PIECE}
-
     def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
         """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""
-        for saved, data in zip(self.saved, strings, strict=False):
-            saved.load(bytes(data))
-        calls, *more = strings[len(self.saved) :]
+        named = [value for value in self.state.values() if not isinstance(value, np.ndarray)]
+        calls, *more = strings[len(named) :]
+        for saved, data in zip(named, strings, strict=False):
+            if isinstance(saved, Saved):
+                saved.load(bytes(data))
+            else:
+                saved.load(parts_of_objects(data, more))
         self.calls.load(self.in_flight.load(bytes(calls)), calls_done)
         if self.framework.parts is not None:
             self.framework.parts.load(more, from_file)

@@ -22,10 +22,12 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.packs import as_piece
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.tasks.context import Context, EndMaker
+from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.own_context import AMBIGUOUS, set_context
@@ -39,6 +41,11 @@ class HandedOver(NamedTuple):
 
     parts: Sequence[bytearray]
     committed_called: Epoch
+
+
+def _copy_of(part: Any) -> bytearray:
+    piece = as_piece(part)
+    return bytearray((piece.copy() if isinstance(piece, DeviceMemory) else piece).data)
 
 
 @contextmanager
@@ -212,7 +219,7 @@ class Replicas:
             self._runner.caller = task
             for array, part in zip(replica.arrays, parts, strict=False):
                 array[...] = part
-            replica.load([bytearray(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
+            replica.load([_copy_of(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
             self._runner.caller = None
             self._promote(replica, boundary, 1)
         self._list_primaries()
@@ -348,7 +355,7 @@ class Replicas:
     def parts(self, task: TaskId) -> list[Any]:
         """Return the state of a task as the parts of a snapshot (`Replica.parts`)."""
         replica = self._all[task]
-        if replica.has_only_arrays:
+        if replica.has_only_arrays and not replica.framework.shared:
             return [*replica.arrays, replica.in_flight.save(replica.calls.save())]
         self._runner.caller = task
         parts = replica.parts()

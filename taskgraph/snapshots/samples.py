@@ -8,6 +8,7 @@ import numpy as np
 
 from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.canonical import Leaf, digest_of, leaves
+from taskgraph.tasks.framework import SavedObjects
 from taskgraph.tasks.objects import Incomparable, leaves_of
 
 
@@ -51,8 +52,8 @@ def contents(replica: Replica) -> dict[str, ProvenContent]:
         if isinstance(value, np.ndarray):
             found[name] = ProvenContent(list(leaves(value, name)), "")
             continue
-        if value.objects is not None:
-            digests = value.objects.digests().items()
+        if isinstance(value, SavedObjects):
+            digests = value.digests().items()
             found[name] = ProvenContent([(path, f"checksum {digest:016x}") for path, digest in digests], "")
             continue
         data = bytes(value.save())

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from taskgraph.state.views import address_of, base_of, memory_of
 from taskgraph.tasks.device_memory import DeviceMemory
-from taskgraph.tasks.framework import Stored
+from taskgraph.tasks.framework import Stored, size_of_part
 
 Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
 
@@ -46,12 +46,12 @@ class Packed(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The size of the pickle and of the large values."""
-        return len(self.pickled) + sum(map(_size, self.large))
+        return len(self.pickled) + sum(map(size_of_part, self.large))
 
     @property
     def shared_bytes(self) -> int:
         """The size of the shared values."""
-        return sum(_size(self.large[at]) for at in self.shared)
+        return sum(size_of_part(self.large[at]) for at in self.shared)
 
     def frozen(self, copy: _Copy | None = None, copy_shared: _Copy | None = None) -> Packed:
         """Return a copy that stays the same when the program changes its arrays.
@@ -66,10 +66,6 @@ class Packed(NamedTuple):
             for at, one in zip(arrays, copies or [one.copy(order="K") for one in arrays.values()], strict=True):
                 large[at] = one
         return self._replace(large=tuple(large))
-
-
-def _size(value: Large) -> int:
-    return len(value) if isinstance(value, bytes) else value.nbytes
 
 
 class ArrayContent(NamedTuple):

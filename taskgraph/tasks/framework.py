@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, overload
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -30,16 +30,32 @@ SHORTEST_PIECE = 4096
 """Shared state with fewer bytes is saved for each task, since that costs less than to look for it."""
 
 
-class SavedObjects(ABC):
-    """All objects that a task protects. `taskgraph.graph.objects` implements this.
+def size_of_part(part: Stored | NDArray[Any] | DeviceMemory) -> int:
+    """Return the number of bytes in a part of a snapshot."""
+    return len(part) if isinstance(part, bytes | bytearray) else part.nbytes
+
+
+class ObjectParts(NamedTuple):
+    """The state of some objects, as parts of a snapshot.
 
     Attributes
     ----------
+    parts
+        A pickle, and then the large values, which are not copied.
+    numbers
+        The position among these of each value that the table of paths refers to, and last that of the table itself.
+        Empty: there is no table.
     shared
-        The ranges of what `save` has returned last that are expected to be the same in all tasks, ascending.
+        The positions of the parts that are expected to be the same in all tasks.
     """
 
-    shared: Sequence[range] = ()
+    parts: Sequence[NDArray[Any] | bytes | DeviceMemory]
+    numbers: Sequence[int]
+    shared: Collection[int]
+
+
+class SavedObjects(ABC):
+    """Objects that are saved together. `taskgraph.graph.objects` implements this."""
 
     @property
     @abstractmethod
@@ -47,12 +63,16 @@ class SavedObjects(ABC):
         """Whether `load` can still restore them. If not, the task is built anew."""
 
     @abstractmethod
-    def save(self) -> bytes:
+    def save(self) -> ObjectParts:
         """Return their state."""
 
     @abstractmethod
-    def load(self, data: bytes) -> None:
+    def load(self, parts: Sequence[Stored]) -> None:
         """Restore them in place."""
+
+    @abstractmethod
+    def sizes(self) -> dict[str, int]:
+        """Return the number of bytes that each object had when they were last saved, by name. Any thread may ask."""
 
     @abstractmethod
     def digests(self) -> dict[str, int]:
@@ -61,14 +81,10 @@ class SavedObjects(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """Protected state that is not an array: functions that turn it into bytes, and back.
-
-    They are the task's own, or those of its `objects`.
-    """
+    """Protected state that is not an array: functions that turn it into bytes, and back."""
 
     save: Callable[[], bytes]
     load: Callable[[bytes], None]
-    objects: SavedObjects | None = None
 
 
 class SnapshotMemory(Protocol):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import numpy as np
-
 from taskgraph.ids import ChannelId, CollectiveId
 from taskgraph.record.bounds import GRAPH_TASKS
 from taskgraph.record.model import Channel, Variable
@@ -14,11 +12,7 @@ from taskgraph.snapshots.replica import Replica
 
 def protected_by(replicas: Iterable[Replica]) -> list[Variable]:
     """Return what tasks have protected. The size of other values than arrays is known once they were saved."""
-    return [
-        Variable(name, value.nbytes if isinstance(value, np.ndarray) else replica.saved_bytes.get(name, 0))
-        for replica in replicas
-        for name, value in replica.state.items()
-    ]
+    return [Variable(name, size) for replica in replicas for name, size in replica.sizes().items()]
 
 
 def channels_of(replicas: Iterable[Replica]) -> list[Channel]:

@@ -14,6 +14,7 @@ from jobs import job_of
 
 import taskgraph as tg
 from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.snapshots.packs import as_piece
 
 
 def squares():
@@ -118,7 +119,7 @@ def test_an_object_is_rolled_back_over_later_epochs(case, before):
     objects = ProtectedObjects(task, framework, framework.take_objects())
     for _ in range(before):
         step(task.state)
-    snapshot, digests = objects.save(), objects.digests()
+    snapshot, digests = [as_piece(part).tobytes() for part in objects.save().parts], objects.digests()
     later = [step(task.state) for _ in range(5)]
     objects.save()
     assert objects.digests() != digests or case == "registered class"
