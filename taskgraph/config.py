@@ -36,6 +36,7 @@ JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _NAME_RULE = "a valid name: use letters, digits, '_', '.', '-'"
 _NAME = takes.matching(JOB_NAME.pattern, f"{_NAME_RULE}, a letter or digit first, at most 64 characters")
 _INPUTS = takes.Domain("a tuple: set it in the driver, by Job(inputs=...)", lambda value: isinstance(value, tuple))
+_LOCAL_PATH = takes.matching(r"(?!\w+://)[^\0]{1,4096}", "a path on a file system, such as 'log.csv'")
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -104,7 +105,8 @@ class CheckPlan(NamedTuple):
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
         store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None}
-        return store | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": "", "progress": "off", "record": None}
+        silent = {"progress": "off", "record": None, "log": None}
+        return store | silent | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": ""}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -209,6 +211,8 @@ class Config:
     """By default a bar on a terminal, and lines elsewhere."""
     record: Annotated[str | None, takes.switchable(takes.LOCATION, ".", None)] = None
     """A `.json` file or a directory for [the record](watching.md#the-record); `True` is the working directory."""
+    log: Annotated[str | None, takes.switchable(_LOCAL_PATH, ".", None), ProgramKind.GRAPH, ProgramKind.RUN] = None
+    """A `.csv` file or a directory for [logged numbers](watching.md)."""
     watch: Annotated[int, takes.FLAG] = 1
     """Profile the job and keep a record."""
     stall_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 300.0

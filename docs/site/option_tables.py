@@ -58,7 +58,7 @@ def _table(source: str) -> Iterator[str]:
 def page() -> str:
     """Return the page with current tables."""
     lines = [PAGE.read_text(encoding="utf-8").partition(MARK)[0] + MARK]
-    for section in inspect.getsource(Config).partition("\n    def ")[0].split("\n\n    # ")[1:]:
+    for section in inspect.getsource(Config).partition("\n    needs: ")[0].split("\n\n    # ")[1:]:
         title, _, source = section.partition("\n")
         lines += [f"## {title}\n", *_table(source), ""]
     return "\n".join(lines)

@@ -118,7 +118,7 @@ class HostSnapshots:
             task, boundary, generation, exit_status = snapshot
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
             replica = replicas[task]
-            if replica.calls or replica.in_flight or not writer.repeat(boundary, generation, noted):
+            if replica.calls or replica.in_flight or replica.log or not writer.repeat(boundary, generation, noted):
                 parts = replicas.parts(task)
                 if shared := {at: id(parts[at]) for at in replica.shared_parts}:
                     if new := {key: parts[at] for at, key in shared.items() if key not in stored}:

@@ -16,6 +16,7 @@ VARIABLES = 20
 GRAPH_TASKS = 256
 CHANNELS = 2048
 TIMED_TASKS = 256
+CURVES, CURVE_POINTS = 16, 128
 TEXT = 200
 """The length of a text from the program, in characters."""
 

@@ -9,7 +9,7 @@ from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
-from taskgraph.record import bounds
+from taskgraph.record import bounds, curves
 from taskgraph.record.model import Carried, Event, Point, RankRecord, Record, State, Times
 from taskgraph.record.status import Status
 
@@ -109,6 +109,7 @@ class Journal:
             variables=status.variables or self.record.variables,
             channels=status.channels or self.record.channels,
             task_times=status.task_times or self.record.task_times,
+            curves=curves.continued(self.record.curves, status.curves),
             checkpoint_failure=status.checkpoint_failure,
             gaps=status.gaps if status.ranks else self.record.gaps,
         )
@@ -124,6 +125,8 @@ class Journal:
     def end(self, state: State, message: str) -> None:
         """Note how the run has ended. One that was stopped is where its checkpoint is."""
         record = self.record = replace(self.record, state=state, ending=message[:1000])
+        if state == "finished" and record.kind == "graph":  # with a lookahead, ranks may have run past the end
+            self.record = replace(record, curves=curves.before(record.curves, record.position.done))
         for last in [one for one in record.events if one.kind == "checkpoint" and state == "stopped"][-1:]:
             self.record = replace(record, position=replace(record.position, done=last.step, where=last.where))
 

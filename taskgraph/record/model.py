@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise, takewhile
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.pulse import JobPosition
@@ -176,6 +176,36 @@ class Channel:
     tag: str
 
 
+class CurvePoint(NamedTuple):
+    """The mean of `weight` values that were logged in an epoch. It is text, since JSON has no NaN and no infinity."""
+
+    epoch: int
+    mean: str
+    weight: int
+
+    @property
+    def value(self) -> float:
+        """The mean as a number."""
+        return float(self.mean)
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """Some of the values that were logged under a name, the oldest first."""
+
+    name: str
+    points: tuple[CurvePoint, ...]
+
+    def __post_init__(self) -> None:
+        if not [point.value for point in self.points]:  # also refuses a mean that is no number
+            raise ValueError(f"the curve {self.name!r} has no points")
+
+    @property
+    def newest(self) -> CurvePoint:
+        """The last point."""
+        return self.points[-1]
+
+
 @dataclass(frozen=True, slots=True)
 class Carried:
     """What it takes to go on with a record: who has written it, and the totals of the runs before that one."""
@@ -221,6 +251,8 @@ class Record:
         Those of the epochs that were sampled, among the first `taskgraph.record.bounds.GRAPH_TASKS` tasks.
     task_times
         Of the slowest tasks of a graph, the slowest first.
+    curves
+        What the program has logged, under its first names.
     gaps
         Why the job is not protected.
     """
@@ -250,6 +282,7 @@ class Record:
     variables: tuple[Variable, ...] = ()
     channels: tuple[Channel, ...] = ()
     task_times: tuple[TaskTime, ...] = ()
+    curves: tuple[Curve, ...] = ()
     gaps: tuple[str, ...] = ()
     carried: Carried = Carried()
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from taskgraph.ids import Generation
-from taskgraph.record import bounds
-from taskgraph.record.model import Channel, Event, RankRecord, TaskTime, Variable
+from taskgraph.record import bounds, curves
+from taskgraph.record.model import Channel, Curve, Event, RankRecord, TaskTime, Variable
 
 _MAX_REASONS = 16
 
@@ -19,7 +19,7 @@ class Status:
     Attributes
     ----------
     generation
-        The one that `variables`, `channels` and `task_times` belong to. Tasks have moved since earlier ones.
+        The one that `variables`, `channels`, `task_times` and `curves` belong to. Tasks have moved since earlier ones.
     checkpoints, checkpoint_failure
         The last checkpoints that the root has completed, and the one that it has given up since.
     boundary
@@ -33,6 +33,7 @@ class Status:
     variables: tuple[Variable, ...] = ()
     channels: tuple[Channel, ...] = ()
     task_times: tuple[TaskTime, ...] = ()
+    curves: tuple[Curve, ...] = ()
     checkpoints: tuple[Event, ...] = ()
     checkpoint_failure: Event | None = None
     boundary: Event | None = None
@@ -49,6 +50,7 @@ def merge(statuses: Sequence[Status]) -> Status:
         variables=bounds.largest(variable for one in current for variable in one.variables),
         channels=bounds.first_channels(channel for one in current for channel in one.channels),
         task_times=bounds.slowest(time for one in current for time in one.task_times),
+        curves=curves.averaged(curve for one in current for curve in one.curves),
         checkpoints=tuple(event for one in statuses for event in one.checkpoints),
         checkpoint_failure=next(filter(None, (one.checkpoint_failure for one in current)), None),
         boundary=max((one.boundary for one in statuses if one.boundary), key=lambda one: one.cost_s, default=None),

@@ -16,6 +16,7 @@ from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored, size_of_part
 from taskgraph.tasks.in_flight import InFlight
+from taskgraph.tasks.log import TaskLog
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.task import Task
 
@@ -48,6 +49,8 @@ class Replica:
         The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
     in_flight
         The values that it has put into channels with a delay, and that are not due yet. They share that part.
+    log
+        The rows that it has logged for the job's file. They share that part too.
     since
         The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
     began
@@ -69,6 +72,7 @@ class Replica:
     context: Context | None = field(default=None)
     calls: CommitCalls = field(init=False)
     in_flight: InFlight = field(init=False)
+    log: TaskLog = field(init=False)
     since: Epoch = field(default=0)
     began: Mapping[str, int] = field(default_factory=dict)
 
@@ -99,9 +103,14 @@ class Replica:
 
     def __post_init__(self) -> None:
         self.calls, self.in_flight = CommitCalls(self.task), InFlight(self.task)
+        self.log = TaskLog(self.id, self.calls)
         self.arrays = [value for value in self.state.values() if isinstance(value, np.ndarray)]
         self.saved = [value for value in self.state.values() if isinstance(value, Saved)]
         self.overrides_committed = getattr(self.task.committed, "__func__", None) is not Task.committed
+
+    def pending(self) -> bytes:
+        """Return the part of a snapshot with the log, the values in flight and the waiting calls. Usually empty."""
+        return self.log.save() + self.in_flight.save(self.calls.save())
 
     def parts(self) -> list[Any]:
         """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then the unnamed ones.
@@ -130,7 +139,7 @@ class Replica:
                     shared.append(len(named))
                 named.append(data)
                 self.saved_bytes[name] = len(data)
-        named.append(self.in_flight.save(self.calls.save()))
+        named.append(self.pending())
         if self.framework.parts is not None:
             unnamed += self.framework.parts.save()
             shared += [first + at for at in self.framework.parts.shared()]
@@ -154,6 +163,6 @@ class Replica:
                 saved.load(bytes(data))
             else:
                 saved.load(parts_of_objects(data, more))
-        self.calls.load(self.in_flight.load(bytes(calls)), calls_done)
+        self.calls.load(self.in_flight.load(self.log.load(bytes(calls))), calls_done)
         if self.framework.parts is not None:
             self.framework.parts.load(more, from_file)

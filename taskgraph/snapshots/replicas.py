@@ -29,6 +29,7 @@ from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.framework import Framework
+from taskgraph.tasks.log import RankLog
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.own_context import AMBIGUOUS, set_context
 from taskgraph.tasks.task import Task
@@ -111,6 +112,8 @@ class Replicas:
         True if a task has used a channel with a delay, so that its snapshots may hold values in flight.
     call_bytes
         The size of all calls that have been registered.
+    log
+        What the tasks have logged.
     next_audit
         The epoch after which `audit` is due.
     """
@@ -135,6 +138,7 @@ class Replicas:
         self.shutdowns = shutdowns
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
+        self.log = RankLog(definition.config)
         self._with_calls: set[CommitCalls] = set()
         self._audit = definition.audit()
         self.next_audit: Epoch = sys.maxsize
@@ -228,6 +232,7 @@ class Replicas:
 
     def _list_primaries(self) -> None:
         self.primaries.sort(key=lambda replica: replica.id)
+        self.log.adopt(replica.log for replica in self.primaries)
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
         self._tasks = [self._definition.wrap(replica.id, replica.task) for replica in self.primaries]
@@ -256,6 +261,7 @@ class Replicas:
                 self.shutdowns.ask,
                 self._maker,
                 partial(self._on_commit, replica.calls),
+                replica.log,
             )
         else:
             replica.context.discard_composition()
@@ -356,7 +362,7 @@ class Replicas:
         """Return the state of a task as the parts of a snapshot (`Replica.parts`)."""
         replica = self._all[task]
         if replica.has_only_arrays and not replica.framework.shared:
-            return [*replica.arrays, replica.in_flight.save(replica.calls.save())]
+            return [*replica.arrays, replica.pending()]
         self._runner.caller = task
         parts = replica.parts()
         self._runner.caller = None
@@ -420,6 +426,7 @@ class Replicas:
 
     def exit(self, tasks: Iterable[TaskId]) -> dict[TaskId, object]:
         """Call ``exit`` of tasks, as the job is over. Return their results."""
+        self.log.close()
         if self._audit is not None:
             self._audit.last_look()
         replicas = [self._all[task] for task in tasks]

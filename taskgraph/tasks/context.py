@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, overload
+from typing import Any, Protocol, SupportsFloat, overload
 
 import numpy as np
 
@@ -20,6 +20,7 @@ from taskgraph.tasks.collective import (
     end_of,
 )
 from taskgraph.tasks.linkage import Linkage, Static
+from taskgraph.tasks.log import TaskLog
 from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of
 from taskgraph.tasks.task_messenger import TaskMessenger
 
@@ -79,6 +80,7 @@ class Context:
         shutdown: Callable[[int], None],
         maker: EndMaker,
         on_commit: OnCommit,
+        log: TaskLog,
     ) -> None:
         self.epoch: Epoch = -1
         self.task_id, self.num_tasks = task_id, num_tasks  # for the program, which may assign them
@@ -90,6 +92,7 @@ class Context:
         self._shutdown = shutdown
         self._maker = maker
         self._on_commit = on_commit
+        self._log = log
         self._rng: np.random.Generator | None = None
         self._composing = False
         self._count = 0
@@ -326,6 +329,30 @@ class Context:
             An argument cannot be copied, such as an open file, or `on_commit` was called between two epochs.
         """
         self._on_commit(self.epoch, function, arguments, keywords)
+
+    def log(self, /, **numbers: SupportsFloat) -> None:
+        """Record numbers for this epoch, as in ``ctx.log(loss=0.3)``.
+
+        The progress line and ``taskgraph top`` show the newest values, and the report draws their curves. If several
+        tasks log under one name, these show the mean. With the option ``log``, the finished job leaves a CSV file that
+        has each value exactly once, whatever has failed. Logging never causes a snapshot.
+
+        Parameters
+        ----------
+        **numbers
+            Python or NumPy numbers, or tensors with one element. Write ``**{"train/loss": x}`` for other names.
+
+        Raises
+        ------
+        UsageError
+            A value is not one real number, or `log` was called between two epochs.
+        """
+        self._log.add(self.epoch, numbers)
+
+    @property
+    def task_log(self) -> TaskLog:
+        """Takes numbers for any step. For loop programs."""
+        return self._log
 
     @property
     def messenger(self) -> TaskMessenger:

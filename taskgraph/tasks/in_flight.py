@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, CollectiveId, DelayedTag, Epoch, Group, delay_of
+from taskgraph.tasks.log import split_log
 from taskgraph.tasks.on_commit import pickled_for, unpickled_for
 
 
@@ -86,12 +87,12 @@ _MARK = b"in flight 1\n"
 
 
 def without_calls(data: Any) -> bytes:
-    """Return what `InFlight.save` would have returned if no calls had waited. `data` is any buffer of bytes."""
-    view = memoryview(data)
-    if view[: len(_MARK)] != _MARK:
-        return b""
-    _, values = pickle.loads(view[len(_MARK) :])
-    return _MARK + pickle.dumps((b"", values), protocol=5)
+    """Return what `Replica.pending` would have returned if no calls had waited. `data` is any buffer of bytes."""
+    log, rest = split_log(bytes(data))
+    if not rest.startswith(_MARK):
+        return log
+    _, values = pickle.loads(memoryview(rest)[len(_MARK) :])
+    return log + _MARK + pickle.dumps((b"", values), protocol=5)
 
 
 def _plain(channel: ChannelId | CollectiveId) -> tuple[Any, ...]:

@@ -169,6 +169,7 @@ class Sampler:
             self._costliest = event
             if self._longest is None or cost_s > self._longest.cost_s:
                 self._longest = event
+                self._survey_at = 0.0  # the warning names the largest variables, whose sizes this snapshot has found
 
     def tell(self) -> None:
         """Pass the status on now; from any thread."""
@@ -218,6 +219,7 @@ class Sampler:
             variables=self._variables,
             channels=self._channels,
             task_times=self._task_times,
+            curves=self._worker.log.curves(),
             checkpoints=tuple(self._checkpoints),
             checkpoint_failure=self._checkpoint_failure,
             boundary=self._longest,

@@ -61,7 +61,7 @@ def context(kind: type[Context], *, varies: bool = False) -> Context:
     maker = ChannelEnds(EpochRunner(Codec()), None, None, None)
     ring = Static(TASKS, lambda task: [(task + 1) % TASKS])
     linkages = {"ring": ring, "shifting": shifting} if varies else {"ring": ring}
-    return kind(ME, TASKS, linkages, 0, lambda status: None, maker, lambda *call: None)
+    return kind(ME, TASKS, linkages, 0, lambda status: None, maker, lambda *call: None, None)
 
 
 def told(answer: Any) -> object:

@@ -179,6 +179,7 @@ class Epochs:
         called = -1 if fast_commit is None else fast_commit.called
         has_backups = self._transport is not None and member.has_backups
         has_lookahead = self._decision.lookahead > 0
+        has_log_file = replicas.log.file is not None
 
         while True:
             if has_lookahead:
@@ -197,6 +198,8 @@ class Epochs:
                 balance = self._balance
                 boundary, following = epoch + 1, epoch + 2
 
+            if has_log_file and replicas.log.is_due():
+                replicas.log.write()
             if has_backups and member.is_behind:
                 self._receive_acknowledgements()
             if pacer is not None:
@@ -204,9 +207,11 @@ class Epochs:
 
             if fast_commit is None or self._committer is None or replicas.shutdowns.asked != NO_END or needs_lockstep:
                 break
-            if reached is not None or ((replicas.has_calls or replicas.has_delays) and fast_commit.saves_next):
+            if reached is not None or (
+                (replicas.has_calls or replicas.has_delays or has_log_file) and fast_commit.saves_next
+            ):
                 # The committer knows only full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack
-                # the pending calls of `on_commit` and the values with a delay, and a restore would lose them.
+                # the pending calls of `on_commit`, the values with a delay and the log, and a restore would lose them.
                 self._committer.end()
                 break
 

@@ -66,7 +66,7 @@ class Pacer:
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
         self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES
-        self._is_small = self._is_small and not self._replicas.has_delays and not config.lookahead
+        self._is_small = self._is_small and not self._replicas.has_delays and not (config.lookahead or config.log)
         is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
         if not is_pace_given and any(replica.overrides_committed for replica in primaries):
             self._always = _NEEDED

@@ -46,6 +46,7 @@ from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
+from taskgraph.tasks.log import RankLog
 
 Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
 """Opens the transport of this rank."""
@@ -193,6 +194,8 @@ class Worker:
             ):
                 self._settle_calls(max(self._member.committed, ended.ending.epoch or 0))
             raise
+        finally:
+            self.log.abandon()
 
     def _run_generations(self) -> int:
         decision = self._decision
@@ -251,7 +254,9 @@ class Worker:
         return self._results.is_complete
 
     def hand_results_over(self, *, is_main: bool) -> None:
-        """Give the results of a graph that has finished to its driver."""
+        """Give the results of a graph that has finished to its driver. The main rank completes the log file."""
+        if is_main:
+            self.log.finish()
         if self._results.is_complete:
             self._definition.take_results(self._results.known, is_main=is_main)
 
@@ -314,6 +319,11 @@ class Worker:
     def primaries(self) -> list[Replica]:
         """The tasks that this rank runs."""
         return self._replicas.primaries
+
+    @property
+    def log(self) -> RankLog:
+        """What the tasks of this rank have logged."""
+        return self._replicas.log
 
     @property
     def why_unprotected(self) -> tuple[str, ...]:

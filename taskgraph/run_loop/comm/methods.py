@@ -7,7 +7,7 @@ import os
 import sys
 import types
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, SupportsFloat
 
 from taskgraph.errors import UsageError
 from taskgraph.run_loop.logs import LogFile
@@ -28,6 +28,9 @@ class TaskServices(Protocol):
         self, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
     ) -> None:
         """Call a function when the current step can no longer be undone."""
+
+    def log_numbers(self, numbers: Mapping[str, SupportsFloat]) -> None:
+        """Record numbers for the current step."""
 
     def open_log(self, path: str, *, append: bool) -> None:
         """Begin to write a file, or a file anew."""
@@ -129,6 +132,13 @@ class ProgramMethods:
             An argument cannot be copied, such as an open file.
         """
         self._services.on_commit(function, arguments, keywords)
+
+    def log(self, /, **numbers: SupportsFloat) -> None:
+        """Record numbers for this step, as in ``comm.log(loss=0.3)``. See `taskgraph.Context.log`.
+
+        Their epoch is the number of steps that the task has finished, without those of inner loops.
+        """
+        self._services.log_numbers(numbers)
 
     def open(
         self, path: str | os.PathLike[str], mode: str = "w", encoding: str = "utf-8", newline: str | None = None

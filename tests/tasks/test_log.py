@@ -1,0 +1,186 @@
+"""`ctx.log` and `comm.log` leave a file with each value exactly once."""
+
+from __future__ import annotations
+
+import csv
+import os
+import tracemalloc
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import taskgraph as tg
+from taskgraph.config import Config
+from taskgraph.tasks import log
+from taskgraph.tasks.log import RankLog, TaskLog
+from taskgraph.tasks.on_commit import CommitCalls
+
+
+class Logging(tg.Task):
+    def __init__(self, numbers):
+        self.numbers = numbers
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: ctx.log(**self.numbers(epoch)))
+
+
+def run(path, epochs, numbers=lambda epoch: {"loss": epoch / 3}, *, tasks=2, ranks=1, **options):
+    job = tg.Job("fit", tasks, epochs=epochs, log=path, **options)
+    job.set_task_builder(lambda task_id: Logging(numbers))
+    assert (job.start() if ranks == 1 else tg.testing.run(job, ranks=ranks)) == 0
+
+
+def rows(path):
+    header, *found = csv.reader(path.read_text().splitlines())
+    assert header == ["epoch", "task", "name", "value"]
+    return [(int(epoch), int(task), name, value) for epoch, task, name, value in found]
+
+
+def losses(epochs):
+    return [(epoch, task, "loss", repr(epoch / 3)) for epoch in range(epochs) for task in range(2)]
+
+
+def process(path, snapshot=b""):
+    task = TaskLog(0, CommitCalls(None))
+    assert task.load(snapshot + b"rest") == b"rest"
+    RankLog(Config(name="fit", num_tasks=1, log=str(path))).adopt([task])
+    return task
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "fit.csv"
+
+
+@pytest.fixture(params=["rare writes", "frequent writes"])
+def writes(request, monkeypatch):
+    if request.param == "frequent writes":
+        monkeypatch.setattr(log, "RANK_ROWS", 3)
+        monkeypatch.setattr(log, "TASK_ROWS", 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"ranks": 2}, {"rehearse": True}])
+def test_the_file_has_all_values_by_epoch_and_task_and_replaces_an_older_log(path, writes, options):
+    run(path, 9, tasks=3)
+    run(path.parent, 5, **options)
+    assert rows(path) == losses(5)
+    assert list(path.parent.iterdir()) == [path]
+
+
+def test_a_finished_job_that_gets_more_epochs_continues_its_file(path, writes, caplog):
+    for epochs in (5, 8, 11):
+        run(path, epochs, checkpoint=path.parent / "saved")
+        assert rows(path) == losses(epochs)
+    assert "incomplete" not in caplog.text
+
+
+def test_a_job_that_resumes_after_an_error_has_each_value_once(path, writes):
+    with pytest.raises(ZeroDivisionError):
+        run(path, 9, lambda epoch: {"loss": epoch / (3 * (epoch < 7))}, checkpoint=path.parent / "saved")
+    run(path, 9, checkpoint=path.parent / "saved")
+    assert rows(path) == losses(9)
+
+
+def test_a_loop_logs_by_its_steps(path, writes):
+    def fit(comm):
+        comm.log(loss=0.0)
+        for step in comm.steps(3):
+            if step:
+                comm.log(loss=step / 3)
+        for step in comm.steps(3, 6):
+            comm.log(loss=step / 3)
+        comm.log(loss=2.0)
+
+    tg.run(fit, tasks=2, log=path, rehearse=True)
+    assert rows(path) == losses(7)
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.sampled_from(["log", "log", "write", "save", "restore", "zombie"]), max_size=25))
+def test_the_file_has_only_the_history_that_has_survived(tmp_path_factory, events):
+    path = tmp_path_factory.mktemp("log") / "fit.csv"
+    task, zombie, values, saved = process(path), process(path), [], (b"", [])
+    for number, event in enumerate(events):
+        if event == "log":
+            task.add(len(values), {"x": number})
+            values = [*values, number]
+        elif event == "write":
+            task.write()
+        elif event == "save":
+            saved = task.save(), values
+        elif event == "restore":
+            zombie, task, values = task, process(path, saved[0]), saved[1]
+        else:
+            zombie.add(99, {"x": -1})
+            zombie.write()
+    task.rank.close()
+    assert task.rank.file.finish(1) == []
+    assert rows(path) == [(epoch, 0, "x", str(value)) for epoch, value in enumerate(values)]
+
+
+def test_rows_outlast_a_file_system_that_fails_for_a_while(path, caplog):
+    task = process(path)
+    task.add(0, {"x": 1})
+    task.rank.file.parts.rmdir()
+    task.rank.write()
+    assert "written later" in caplog.text
+    heir = process(path, task.save())
+    heir.rank.close()
+    heir.rank.finish()
+    assert rows(path) == [(0, 0, "x", "1")]
+
+
+def test_lost_rows_are_reported(path, caplog):
+    task = process(path)
+    task.add(0, {"x": 1})
+    task.rank.close()
+    os.truncate(next(task.rank.file.parts.glob("0-*")), 3)
+    task.rank.finish()
+    assert "is incomplete for task 0" in caplog.text
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_with_the_epochs(path, monkeypatch):
+    monkeypatch.setattr(log, "RANK_ROWS", 0)
+    run(path, 10, tasks=1)
+    tracemalloc.start()
+    try:
+        run(path, 30_000, tasks=1)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < path.stat().st_size
+
+
+def test_scalars_of_any_type_and_any_name_are_exact_and_sorted_by_name(path):
+    numbers = {"self": np.float32(0.5), 'a,"b"': np.int64(2**60 + 1), "c": np.array(np.nan), "d": np.True_}
+    run(path, 1, lambda epoch: numbers | {"e": np.float64(0.1)}, tasks=1)
+    expected = {'a,"b"': str(2**60 + 1), "c": "nan", "d": "1", "e": "0.1", "self": "0.5"}
+    assert [row[2:] for row in rows(path)] == list(expected.items())
+
+
+@pytest.mark.torch
+def test_a_tensor_may_require_a_gradient(path):
+    import torch
+
+    run(path, 1, lambda epoch: {"loss": torch.ones(2, dtype=torch.bfloat16, requires_grad=True).sum()}, tasks=1)
+    assert rows(path) == [(0, 0, "loss", "2.0")]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "message"),
+    [({"x": np.ones(3)}, r"shape \(3,\)"), ({"x": "1"}, "'1'"), ({"x": 1j}, "real number"), ({"a\nb": 1}, "printable")],
+)
+def test_other_values_and_names_are_refused(numbers, message):
+    with pytest.raises(tg.UsageError, match=message):
+        run(None, 1, lambda epoch: numbers)
+
+
+def test_a_place_that_cannot_hold_a_log_is_refused(path):
+    path.write_text("x,y\n")
+    for place, message in ((path, "not a log"), (path / "a.csv", "cannot be written"), ("s3://a/b.csv", "a path")):
+        with pytest.raises(tg.UsageError, match=message):
+            run(place, 1)
+    assert path.read_text() == "x,y\n"
