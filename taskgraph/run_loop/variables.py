@@ -20,10 +20,9 @@ from taskgraph.state.adapter import USE_STEPS, adapter_of
 from taskgraph.state.by_name import named_in_texts, not_kept
 from taskgraph.state.cached_results import OWN_CACHE
 from taskgraph.state.cpython.flow import live_after
-from taskgraph.state.digest import Prints, checksum, fingerprint
+from taskgraph.state.digest import Prints, checksum, fingerprint, form_of
 from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.entries import Entry, Slot, entries_of
-from taskgraph.state.form import form_of
 from taskgraph.state.kinds import BASE
 from taskgraph.state.listing import listing
 from taskgraph.state.packed import Packed

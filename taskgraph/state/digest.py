@@ -6,6 +6,7 @@ user gets an error with its name, and not a wrong result.
 
 from __future__ import annotations
 
+import collections
 import pickle
 import re
 from collections.abc import Container, Mapping
@@ -17,17 +18,18 @@ from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, attributes_without_caches, lasting_attributes
+from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
 from taskgraph.state.random_state import is_of_process
 from taskgraph.state.views import offset_of
-from taskgraph.state.walk import Rules, reach_outside, walk
+from taskgraph.state.walk import Rules, reach, reach_outside, walk
 
 Prints = Mapping[str, int]
 """A checksum for each path."""
 
 _LONG = 64 << 10
+_PLAIN = (int, str, bytes, type(None))
 
 
 def fingerprint(
@@ -78,6 +80,23 @@ def fingerprint(
         if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
             found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
     return found
+
+
+def form_of(value: object, leave_out: tuple[type, ...]) -> int:
+    """Return a checksum of what a loop usually does not change, without objects of the types in `leave_out`.
+
+    That is the shapes of arrays, the lengths of containers, and the integers and text among attributes. Other numbers
+    do not count: they may come from `np.empty` or from a clock.
+    """
+    found: list[object] = [value] if isinstance(value, _PLAIN) else []
+    for path, one, kind in reach({"": value}, leave_out):
+        if isinstance(one, np.ndarray):
+            found.append((path, one.shape, one.dtype.str))
+        elif isinstance(one, list | dict | set | bytearray | collections.deque):
+            found.append((path, len(one)))
+        named = one if isinstance(one, dict) else attributes_of(one) if kind is OBJECT else {}
+        found += [(path, name, part) for name, part in named.items() if type(name) is str and isinstance(part, _PLAIN)]
+    return checksum(found)
 
 
 def _is_costly(tensor: Any, kind: Kind) -> bool:

@@ -11,7 +11,6 @@ from math import gcd, prod
 from typing import Any, NamedTuple
 
 import numpy as np
-import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
@@ -238,7 +237,7 @@ def _digest_of_array(value: Any, excerpt: Excerpt) -> int:
     array = np.asarray(value) if memory is None else memory.array
     if array.nbytes > MOST_DIGESTED or array.dtype.char in "gG":  # a long double has padding bytes of any value
         return SAMPLED
-    return xxhash.xxh3_64_intdigest(np.ascontiguousarray(array).ravel().view(np.uint8).data)
+    return checksum(array)
 
 
 def changed(before: Excerpts, after: Excerpts) -> list[str]:
