@@ -52,9 +52,9 @@ FIRST_TASKS = 16
 """The number of tasks of each class that are scanned before each watched epoch."""
 TIME_SHARE, SCAN_SHARE = 0.002, 0.008
 """The shares of the time for later watched epochs, and for scans."""
-SCAN_EVERY_S = 0.01
-"""The shortest interval between two rounds of scans."""
-MAX_EPOCHS_UNSEEN = 1000
+SHORT_EPOCH_S, SCAN_EVERY_S = 0.001, 0.2
+"""With shorter epochs than the former, rounds of scans are at least the latter apart."""
+MAX_EPOCHS_UNSEEN = 20_000
 """The clock is read at least this often, since epochs may become slower."""
 MAX_FINDINGS = 8
 
@@ -177,7 +177,9 @@ class GraphAudit:
         self._report()
         if self._is_broken:
             return sys.maxsize
-        pause_s = max(-self._credit_s / SCAN_SHARE, SCAN_EVERY_S)
+        if self._with_news and epoch_s >= SHORT_EPOCH_S:  # report a change, or post it, before this rank can die
+            return epoch + 1
+        pause_s = max(-self._credit_s / SCAN_SHARE, SCAN_EVERY_S if epoch_s < SHORT_EPOCH_S else epoch_s)
         return min(self._next_watched, epoch + min(math.ceil(pause_s / max(epoch_s, 1e-9)), MAX_EPOCHS_UNSEEN))
 
     def last_look(self) -> None:
@@ -321,6 +323,7 @@ class GraphAudit:
                 self._look_at_protected()
             now = time.thread_time()
             self._credit_s, began = self._credit_s - (now - began), now
+        self._credit_s -= time.thread_time() - began
 
     def _on_news(self, task: TaskId, cost_s: float) -> None:
         self._with_news.add(task)

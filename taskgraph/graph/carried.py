@@ -268,7 +268,9 @@ def _names_in(functions: Iterable[object], cls: type) -> set[str]:
     """Return the names that functions use, and those that are assigned by the methods of a class that they call."""
     codes = [code for function in functions if (code := getattr(function, "__code__", None)) is not None]
     names = {name for code in codes for name in code.co_names}
+    if not names:
+        return names
     for code in codes:  # the list grows
         called = {getattr(getattr(cls, name, None), "__code__", None) for name in code.co_names}
         codes += (one for one in called if one is not None and one not in codes)
-    return names | names_of(occurrences(codes, "STORE_ATTR")) if names else names
+    return names | names_of(occurrences(codes, "STORE_ATTR"))

@@ -56,7 +56,7 @@ class TaskDigests:
     def add_protected(self, objects: Iterable[object]) -> None:
         """Leave out some objects from now on, and all that they lead to."""
         roots = {str(index): value for index, value in enumerate(objects)}
-        for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)):
+        for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)) if roots else ():
             self._protected.setdefault(id(value), (len(self._protected), value))
             if (array := numbers_of(value)) is not None:
                 self._memory.append(byte_bounds(array))

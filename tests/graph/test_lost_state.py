@@ -137,7 +137,7 @@ class Shard(tg.Task):
         if self.ctx.epoch == 58:
             self.model["steps"] += self.best + sum(self.rows)
 
-job = tg.Job("heirs", 8, epochs=60)
+job = tg.Job("heirs", 8, epochs=60, protect_every=1)
 job.set_task_builder(lambda task_id: Shard())
 sys.exit(job.start())
 """
