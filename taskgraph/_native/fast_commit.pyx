@@ -350,7 +350,7 @@ cdef class FastCommit:
         """Go on to the next epoch."""
         cdef int i
         self.committed, self.next = self.next, self.after(self.next)
-        if not self.every and vote != LATER:
+        if not self.every and vote % 2 == 0:  # see `Vote`
             for i in range(REMEMBERED - 1, 0, -1):
                 self.boundaries[i] = self.boundaries[i - 1]
             self.boundaries[0] = self.next

@@ -18,7 +18,9 @@ SMALL_BYTES, SMALL_TASKS = 64 << 10, 64
 SMALL_BACKUP_BYTES = 4 * SMALL_BYTES
 """The same limit for the state that a rank keeps for others. It may be the backup of several ranks."""
 CALLS_WAIT_S, CALLS_BYTES = 1.0, 64 << 20
-"""Calls of ``on_commit`` that have waited for so long, or hold so much, get a snapshot."""
+"""Calls of ``on_commit`` that have waited for so long, or hold so much, ask for a snapshot."""
+WORK_PER_COST_OF_CALLS = 50
+"""However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
 
 
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
@@ -149,7 +151,6 @@ class GraphPace:
         self._costs_s: list[float] = []
         self._count = 0
         self._saved_at, self._spent_s = now, spent_s
-        self._calls_since = math.inf
 
     def saving(self, now: float, spent_s: float) -> str | None:
         """Note that a snapshot begins, and how long all before it have taken. Return what the limit costs, once."""
@@ -161,17 +162,17 @@ class GraphPace:
             earlier_s = self._costs_s[2 - RECENT :] if self._count > 2 else []  # the first one has only been a guess
             self._costs_s = [*earlier_s, self._weighed(cost_s)]
         self._count += 1
-        self._saved_at, self._spent_s, self._calls_since = now, spent_s, math.inf
+        self._saved_at, self._spent_s = now, spent_s
         return news
-
-    def called(self, at: float) -> None:
-        """Note that a call of ``on_commit`` waits for the next snapshot."""
-        self._calls_since = min(self._calls_since, at)
 
     def pays_at(self, spent_s: float) -> float:
         """Return from when on the next snapshot pays, given how long all have taken so far."""
         newest_s = [self._weighed(spent_s - self._spent_s)] if spent_s > self._spent_s else []  # else it is to come
         return self._saved_at + WORK_PER_COST * min([*self._costs_s, *newest_s], default=0.0)
+
+    def allows_calls_at(self, pays_at: float) -> float:
+        """Return from when on waiting calls may have a snapshot, given when one pays."""
+        return self._saved_at + (pays_at - self._saved_at) * WORK_PER_COST_OF_CALLS / WORK_PER_COST
 
     def _weighed(self, cost_s: float) -> float:
         return cost_s * EARLY if self._count == 1 else cost_s
@@ -183,5 +184,5 @@ class GraphPace:
 
     @property
     def needed_at(self) -> float:
-        """From when on the next snapshot is needed, for ``max_lost_s`` or for calls that wait."""
-        return min(self._saved_at + self._limit_s, self._calls_since + CALLS_WAIT_S)
+        """From when on the next snapshot is needed for ``max_lost_s``."""
+        return self._saved_at + self._limit_s

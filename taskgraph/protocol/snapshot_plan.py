@@ -24,13 +24,17 @@ AHEAD = 2
 
 
 class Vote(IntEnum):
-    """What a rank thinks of a snapshot at the end of the next epoch. The highest vote of all ranks counts."""
+    """What a rank thinks of a snapshot at the end of the next epoch. The highest vote counts; an odd one says no."""
 
     PAYS = 0
     """It can afford one."""
     LATER = 1
     """The last one has cost it too much."""
-    NEEDED = 2
+    WANTED = 2
+    """Its calls of ``on_commit`` have waited long."""
+    TOO_SOON = 3
+    """The last one has cost it so much that the calls of all ranks have to wait."""
+    NEEDED = 4
     """It needs one, whatever that costs the others."""
 
 
@@ -74,7 +78,7 @@ class SnapshotPlan(NamedTuple):
 
     def after(self, boundary: Epoch, vote: int) -> SnapshotPlan:
         """Return the plan after a commit, given the highest vote of all ranks on the boundary of the next commit."""
-        if self.every or vote == Vote.LATER:
+        if self.every or vote % 2:
             return self
         return SnapshotPlan(None, (*self.chosen, boundary)[-REMEMBERED:], self.choices + 1)
 

@@ -10,7 +10,7 @@ import pytest
 from taskgraph.config import Config
 from taskgraph.engine.worker import pacer
 from taskgraph.protocol.pacing import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
-from taskgraph.protocol.snapshot_plan import SnapshotPlan
+from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 
 LARGE = SMALL_BYTES + 1
 
@@ -38,6 +38,7 @@ def run(monkeypatch):
         wanted=(),
         arrays=True,
         backed_up=0,
+        others=Vote.PAYS,
         **options,
     ):
         now = spent_s = 0.0
@@ -57,7 +58,7 @@ def run(monkeypatch):
             now += epoch_s
             replicas.call_bytes += calls(epoch)
             member.saves_next = plan.is_due(epoch + 1)
-            plan = plan.after(epoch + 2, voter.vote(epoch + 2))
+            plan = plan.after(epoch + 2, max(others, voter.vote(epoch + 2)))
             if member.saves_next:
                 now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
         return snapshots
@@ -103,8 +104,15 @@ def test_the_loss_is_bounded_and_the_job_says_what_that_costs(run, capsys):
     assert capsys.readouterr().err.count("a failure costs at most 10 s of work") == 1
 
 
-def test_a_call_waits_for_a_second(run):
-    assert list(run(600, 1 / 64, 100.0, calls=lambda epoch: epoch == 500)) == [1, 500 + 64]
+@pytest.mark.parametrize(("nbytes", "cost_s"), [(8, 100.0), (LARGE, 0.01)])
+def test_a_call_waits_for_a_second_if_the_state_is_small_or_cheap(run, nbytes, cost_s):
+    snapshots = run(600, 1 / 64, cost_s, nbytes=nbytes, calls=lambda epoch: epoch == 500, others=Vote.LATER)
+    assert list(snapshots) in ([1, 500 + 64], [1, 501 + 64])
+
+
+@pytest.mark.parametrize("who", [{"calls": lambda epoch: 1}, {"others": Vote.WANTED}], ids=["this rank", "another"])
+def test_calls_in_each_epoch_let_a_large_state_take_two_percent_of_the_time(run, who):
+    assert 98 <= len(run(10_000, 0.25, 0.5, **who)) <= 105
 
 
 def test_large_calls_do_not_wait(run):

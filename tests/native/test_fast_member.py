@@ -153,7 +153,7 @@ class Story:
         self._tell(rank, "finished", idle, asked, self._balance(rank, epoch), self._vote(), None, needs_lockstep)
 
     def _vote(self):
-        return self._rng.choices(list(Vote), [3 * len(self.twins), 1, 0.2])[0]
+        return self._rng.choices(list(Vote), [3 * len(self.twins), 1, 0.1, 0.1, 0.2])[0]
 
     def _balance(self, rank, epoch):
         """Return a balance of this rank. Those of all ranks add up to 0 if the graph is valid."""

@@ -10,12 +10,12 @@ from taskgraph.config import Config
 from taskgraph.ids import Epoch
 from taskgraph.notices import say
 from taskgraph.protocol.member import Member
-from taskgraph.protocol.pacing import CALLS_BYTES, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
+from taskgraph.protocol.pacing import CALLS_BYTES, CALLS_WAIT_S, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
 from taskgraph.protocol.snapshot_plan import Vote
 from taskgraph.snapshots.replicas import Replicas
 
 # Looking up a member of an enumeration takes as long as the rest of a vote.
-_PAYS, _LATER, _NEEDED = int(Vote.PAYS), int(Vote.LATER), int(Vote.NEEDED)
+_PAYS, _LATER, _WANTED, _TOO_SOON, _NEEDED = map(int, Vote)
 
 
 class Pacer:
@@ -44,8 +44,9 @@ class Pacer:
         self._pace: GraphPace | None = None
         self._always: int | None = None
         """The vote in each epoch without a new call of ``on_commit``; None: it depends on the clock."""
-        self._is_small = False
-        self._voted_at = self._pays_at = self._needed_at = 0.0
+        self._is_small = self._delays_calls = False
+        self._voted_at = self._pays_at = self._allows_calls_at = self._needed_at = 0.0
+        self._wanted_at = math.inf
         self._saved_bytes = self._seen_bytes = 0
 
     def adopted(self) -> None:
@@ -53,7 +54,7 @@ class Pacer:
         if self._limit is None:
             self._limit = LossLimit(self._config.max_lost_s, has_backups=self._member.has_backups, unit="epochs")
         self._pace = None
-        self._voted_at = monotonic()
+        self._voted_at, self._wanted_at = monotonic(), math.inf
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
         self._weigh()
 
@@ -65,8 +66,10 @@ class Pacer:
         self._is_small = has_only_arrays and is_small(len(primaries), (replica.nbytes for replica in primaries))
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
-        self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES
-        self._is_small = self._is_small and not self._replicas.has_delays and not (config.lookahead or config.log)
+        self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES and not self._replicas.has_delays
+        # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
+        self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
+        self._is_small = self._is_small and not (config.lookahead or config.log)
         is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
         if not is_pace_given and any(replica.overrides_committed for replica in primaries):
             self._always = _NEEDED
@@ -75,7 +78,7 @@ class Pacer:
 
     def vote(self, boundary: Epoch) -> int:
         """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
-        if self._is_small and self._replicas.has_delays:  # the values in flight are pickled for each snapshot
+        if self._replicas.has_delays and not self._delays_calls:  # the values in flight are pickled for each snapshot
             self._weigh()
         if self._is_wanted(boundary):
             self._vote_by_clock()
@@ -97,8 +100,7 @@ class Pacer:
         if saves:
             self._note_snapshot(pace, now)
         elif self._seen_bytes == self._saved_bytes != call_bytes:
-            pace.called(began)
-            self._seen_bytes, self._needed_at = call_bytes, pace.needed_at
+            self._seen_bytes, self._wanted_at = call_bytes, began + CALLS_WAIT_S
         boundary_at = now + (now - began)  # the next epoch may take as long as this one
         if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= CALLS_BYTES:
             return _NEEDED
@@ -108,9 +110,15 @@ class Pacer:
             return _LATER
         if boundary_at >= self._pays_at:  # copies may have arrived since this was computed
             self._pays_at = pace.pays_at(self._spent_s())
+            if self._delays_calls:
+                self._allows_calls_at = pace.allows_calls_at(self._pays_at)
         pays = boundary_at >= self._pays_at
         if saves:  # the snapshot that follows may be cheaper than those before
             self._pays_at = -math.inf
+        if boundary_at < self._allows_calls_at:
+            return _TOO_SOON
+        if boundary_at >= self._wanted_at:
+            return _WANTED
         return _PAYS if pays else _LATER
 
     def _begin_pace(self, now: float) -> GraphPace:
@@ -124,5 +132,6 @@ class Pacer:
         news = pace.saving(now, self._spent_s())
         if news is not None and self._replicas.primaries and self._replicas.primaries[0].id == 0:
             say(news)
+        self._wanted_at = math.inf
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
         self._pays_at, self._needed_at = -math.inf, pace.needed_at
