@@ -53,7 +53,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    others = {"regression", "dropout", "local_sgd", "descent"}
+    others = {"regression", "dropout", "local_sgd", "descent", "shards"}
     assert {script.stem for script in EXAMPLES.glob("*.py")} == {*GRAPHS, *others}
     assert {script.stem for script in RUN.glob("*.py")} == {*LOOPS, "train"}
 
@@ -143,6 +143,23 @@ def test_a_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, m
     undisturbed = in_one_process(script)
     assert re.fullmatch(rf"{name}: .+ checksum [0-9a-f]{{8}}\n", undisturbed)
     assert killed(mpirun, script, f"kill rank=1 epoch={epoch} phase=send").stdout == undisturbed
+
+
+def test_training_on_files_logs_the_loss_of_scikit_learn_and_the_same_after_a_kill(mpirun, tmp_path, monkeypatch):
+    from sklearn import datasets, linear_model, metrics, preprocessing
+
+    monkeypatch.chdir(tmp_path)
+    script, log = EXAMPLES / "shards.py", tmp_path / "loss.csv"
+    in_one_process(script, "data", "--sample")
+    printed, logged = in_one_process(script, "data"), log.read_text()
+    x, y = datasets.load_breast_cancer(return_X_y=True)
+    x = preprocessing.add_dummy_feature(preprocessing.scale(x))
+    model = linear_model.LogisticRegression(C=10 / len(x), fit_intercept=False, tol=1e-10).fit(x, y)
+    assert float(logged.split(",")[-1]) == pytest.approx(metrics.log_loss(y, model.predict_proba(x)), rel=1e-5)
+    log.unlink()
+    done = mpirun.run(script, args=["data"], ranks=2, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=150"}, cwd=tmp_path)
+    assert (done.status, done.stdout, "takes over" in done.stderr) == (0, printed, True), done
+    assert log.read_text() == logged
 
 
 def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
