@@ -37,10 +37,10 @@ class Timed(tg.Task):
 class Ring(Program):
     """Each task takes the mean of its 8 numbers and those of its left neighbor."""
 
-    def __init__(self, comm, per_rank, *, calls=False, lists=False, draws=False):
+    def __init__(self, comm, per_rank, *, calls=False, logs=False, lists=False, draws=False):
         super().__init__(comm, 2 * per_rank)
         self.cells, self.edge = [np.full(8, 1.0 + cell) for cell in range(per_rank)], np.empty(8)
-        self.Task = Calling if calls else Listing if lists else Drawing if draws else Cell
+        self.Task = Calling if calls else Logging if logs else Listing if lists else Drawing if draws else Cell
 
     def by_hand(self, step):
         cells = self.cells
@@ -73,6 +73,13 @@ class Calling(Cell):
         ctx.compose(self.add, ctx.inbound(self.left, 0))
         if self.id == 0:
             ctx.on_commit(abs, epoch)
+
+
+class Logging(Cell):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.send, outs=ctx.outbound(self.right, 0))
+        ctx.compose(self.add, ctx.inbound(self.left, 0))
+        ctx.log(loss=1 / (epoch + 3))
 
 
 class Listing(Cell):

@@ -24,6 +24,7 @@ import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from typing import NamedTuple
 
@@ -51,6 +52,10 @@ def rows_in_memory(comm):
     ring, allreduce, server = programs.Ring, programs.Allreduce, programs.Server
     yield Row("epoch", "64 bytes between two tasks", ring(comm, 1), 50_000)
     yield Row("epoch_on_commit", "... and a call of on_commit", ring(comm, 1, calls=True), 50_000)
+    yield Row("epoch_log", "... and a call of ctx.log", ring(comm, 1, logs=True), 50_000)
+    with tempfile.TemporaryDirectory() as directory:
+        to_file = {"log": comm.bcast(directory)}
+        yield Row("epoch_log_file", "... and a log file", ring(comm, 1, logs=True), 50_000, to_file)
     yield Row("epoch_backup", "... with a backup", ring(comm, 1), 30_000, TWO_HOSTS)
     yield Row("epoch_ahead", "... with a lookahead", ring(comm, 1), 50_000, AHEAD)
     yield Row("epoch_ahead_backup", "... with a lookahead and a backup", ring(comm, 1), 50_000, AHEAD | TWO_HOSTS)

@@ -212,7 +212,7 @@ class Config:
     record: Annotated[str | None, takes.switchable(takes.LOCATION, ".", None)] = None
     """A `.json` file or a directory for [the record](watching.md#the-record); `True` is the working directory."""
     log: Annotated[str | None, takes.switchable(_LOCAL_PATH, ".", None), ProgramKind.GRAPH, ProgramKind.RUN] = None
-    """A `.csv` file or a directory for [logged numbers](watching.md)."""
+    """A `.csv` file or a directory for [logged numbers](watching.md#logging-numbers)."""
     watch: Annotated[int, takes.FLAG] = 1
     """Profile the job and keep a record."""
     stall_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 300.0

@@ -18,6 +18,7 @@ _MODULES = {
     "doctor": "taskgraph.cli.doctor",
     "get-etcd": "taskgraph.cli.etcd",
     "kubernetes": "taskgraph.cli.kubernetes",
+    "log": "taskgraph.cli.log",
     "pbs": "taskgraph.cli.batch",
     "report": "taskgraph.cli.report",
     "run": "taskgraph.cli.run",

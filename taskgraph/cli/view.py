@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from rich.text import Text
 
 from taskgraph.cli.jobs import Found
 from taskgraph.record import words
+from taskgraph.record.curves import newest_as_text
 from taskgraph.record.model import RankRecord, Record, TaskTime, Times
 from taskgraph.record.stragglers import Stragglers, find_stragglers
 from taskgraph.record.words import counted, duration, percent, printable
@@ -76,6 +78,7 @@ def as_json(job: Found, *, with_ranks: bool = False) -> dict[str, Any]:
         "inner": [{"step": done, "steps": total or None} for done, total in record.position.inner if runs],
         "speed": record.speed if runs else None,
         "left_s": record.left_s if runs else None,
+        "logged": {one.name: one.newest.value if math.isfinite(one.newest.value) else None for one in record.curves},
         "running_s": record.running_s,
         "time": asdict(record.time),
         "num_ranks": len(record.live),
@@ -174,6 +177,8 @@ def _state(job: Found) -> Text:
 def _facts(job: Found, slow: Stragglers | None) -> Iterator[tuple[str, Text]]:
     record = job.record
     yield words.printable(record.position.noun), _progress(job)
+    if record.curves:
+        yield "logged", _text(newest_as_text(record.curves))
     if record.time.samples:
         yield "time", _text(f"{duration(record.running_s)}: {shares(record.time)}")
     for text in record.gaps:

@@ -103,6 +103,7 @@ def _run(
         definition.use_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
+    observer.follow(partial(worker.log.curves, only_newest=True))
     if config.rehearse and not definition.config.needs.saves_process:
         control.rehearse = worker.rehearse
     finished = False

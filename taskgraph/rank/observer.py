@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from taskgraph.ids import Epoch
@@ -10,7 +11,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
-from taskgraph.record.model import Event, Record
+from taskgraph.record.model import Curve, Event, Record
 from taskgraph.watch.timeline import Recovered
 
 
@@ -25,6 +26,9 @@ class Observer(Protocol):
 
     def progress(self, epochs: Epoch) -> None:
         """Show that so many epochs are finished. Called now and then, by any thread."""
+
+    def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
+        """Show the newest values of these curves with the progress."""
 
     def resumes(self, checkpoint: Name, where: str) -> None:
         """Show that the job resumes from a checkpoint of an earlier run."""

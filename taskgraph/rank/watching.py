@@ -20,7 +20,7 @@ from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import CLOSED
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.rank.observer import Observer
-from taskgraph.record.model import Event
+from taskgraph.record.model import Curve, Event
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.watch.recorder import Recorder, Sources
 from taskgraph.watch.sampler import TELL_S, Sampler
@@ -59,10 +59,16 @@ class Watching:
 
     def start(self, worker: Worker) -> None:
         """Begin to watch."""
+        self._observer.follow(partial(self._curves, worker))
         if self._sources.config.watch:
             self._sampler.generation = self._decision.generation
             self._sampler.start(worker, self._definition.watched)
             self._record_if_chosen(self._decision, self._begun)
+
+    def _curves(self, worker: Worker) -> tuple[Curve, ...]:
+        """Return what all ranks have logged as far as this one knows, and its own values, which may be newer."""
+        recorder = self._recorder
+        return (() if recorder is None else recorder.record.curves) + worker.log.curves(only_newest=True)
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
         if self._sources.config.watch and self._recording == self._sources.site.rank:

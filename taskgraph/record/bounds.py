@@ -26,7 +26,10 @@ def with_point(history: tuple[Point, ...], point: Point) -> tuple[Point, ...]:
     points = (*history, point)
     if len(points) <= POINTS:
         return points
-    at = min(range(1, len(points) - NEWEST_POINTS), key=lambda at: points[at + 1].at - points[at - 1].at)
+    # Steps of minutes began long before the newest points, and their speed needs these moments.
+    changes = [at for at in range(1, len(points)) if points[at].steps != points[at - 1].steps][-2:]
+    older = (at for at in range(1, len(points) - NEWEST_POINTS) if at not in changes)
+    at = min(older, key=lambda at: points[at + 1].at - points[at - 1].at)
     return points[:at] + points[at + 1 :]
 
 

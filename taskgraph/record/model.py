@@ -169,7 +169,7 @@ class TaskTime:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Channel:
-    """An edge of the graph of a graph program."""
+    """An edge of the graph of a graph program. A negative end is no task, but the hub of a group's collectives."""
 
     source: TaskId
     destination: TaskId
@@ -318,7 +318,9 @@ class Record:
     def left_s(self) -> float | None:
         """The time until the current loop ends, at the recent speed. None: not known."""
         speed, total = self.speed, self.position.total
-        return None if speed is None or total is None else max(total - self.position.done, 0) / speed
+        if speed is None or total is None:
+            return None
+        return max((total - self.position.done) / speed - min(self.still_s, 1 / speed), 0.0)
 
     @property
     def time(self) -> Times:

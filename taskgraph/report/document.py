@@ -14,6 +14,7 @@ from taskgraph.record import bounds, words
 from taskgraph.record.model import Record
 from taskgraph.record.stragglers import FEWEST_SAMPLES, find_stragglers
 from taskgraph.report import colors
+from taskgraph.report.curve_plot import curve_plots
 from taskgraph.report.graph_plot import graph_plot, tag_colors
 from taskgraph.report.hosts import Tasks, hosts_of
 from taskgraph.report.rank_plot import rank_plot, ranks_per_column, shares
@@ -48,6 +49,7 @@ def render(record: Record) -> str:
         tag_colors=tag_colors(record.channels),
         has_loops=any(channel.source == channel.destination for channel in record.channels),
         ranks_per_column=ranks_per_column(record),
+        curve_plots=curve_plots(record),
         speed_plot=speed_plot(record),
         rank_plot=rank_plot(record, slow),
         graph_plot=graph_plot(record, host_colors),

@@ -49,6 +49,10 @@ def graph_plot(record: Record, host_colors: Mapping[Host, str]) -> Markup | None
         axes = plot.figure.subplots()
         _draw_channels(axes, channels, places, diameter)
         for task, (x, y) in places.items():
+            if task < 0:
+                (hub,) = axes.plot(x, y, "D", markersize=0.6 * diameter, color="white", mec=colors.INK, clip_on=False)
+                plot.explain(hub, ", ".join(sorted({one.tag for one in channels if one.source == task})))
+                continue
             primary = next((rank for rank in near if _has(rank.tasks, task)), None)
             color = "white" if primary is None else host_colors[primary.host]
             (node,) = axes.plot(x, y, "o", markersize=diameter, color=color, mec=colors.INK, mew=0.6, clip_on=False)

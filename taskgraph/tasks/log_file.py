@@ -84,10 +84,11 @@ class LogFile:
         draft.write_bytes(typed_json.dumps(written))
         draft.replace(self.parts / f"{task}.json")
 
-    def rows(self) -> Iterator[bytes]:
+    def rows(self, task: TaskId | None = None) -> Iterator[bytes]:
         """Return the rows of an unfinished job as far as they are written, or else those of the finished one."""
         indexes = self._indexes(int(path.stem) for path in self.parts.glob("*.json") if path.stem.isdecimal())
-        return (row for _, _, row in (self._merged(indexes) if indexes else self._finished()))
+        rows = self._merged(indexes) if self.parts.exists() else self._finished()
+        return (row for _, owner, row in rows if task in (None, owner))
 
     def finish(self, num_tasks: int) -> list[TaskId]:
         """Write the file. Return the tasks whose rows are incomplete; if there are none, remove the parts."""

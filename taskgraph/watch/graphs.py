@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 
 from taskgraph.ids import ChannelId, CollectiveId
@@ -23,9 +24,10 @@ def channels_of(replicas: Iterable[Replica]) -> list[Channel]:
 
 
 def _arrows(channel: ChannelId | CollectiveId) -> list[Channel]:
-    """Return what stands for a channel in a picture. A collective is a star, around its root or its first task."""
+    """Return what stands for a channel in a picture. A collective is a star, around its root or else a hub."""
     if isinstance(channel, ChannelId):
         return [Channel(channel.source, channel.destination, str(channel.tag))]
-    center, name = channel.group[0] if channel.root is None else channel.root, f"{channel.kind} {channel.tag}"
+    hub = -1 - zlib.crc32(str(list(channel.group[:GRAPH_TASKS])).encode())  # the same on each rank of the group
+    center, name = hub if channel.root is None else channel.root, f"{channel.kind} {channel.tag}"
     inward = [Channel(task, center, name) for task in channel.sources[:GRAPH_TASKS] if task != center]
     return inward + [Channel(center, task, name) for task in channel.receivers[:GRAPH_TASKS] if task != center]

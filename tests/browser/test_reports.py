@@ -52,6 +52,21 @@ def test_the_page_fits_a_narrow_window(show):
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+def test_the_report_of_a_real_job_has_the_curve_of_its_loss(visit, tmp_path):
+    record, file = tmp_path / "run.json", tmp_path / "report.html"
+    with supervised([], ranks=2, options=["--record", str(record)], program=RING.with_name("logged.py")) as job:
+        assert job.finish(120).status == 0
+    assert CliRunner().invoke(main, ["report", str(record), "-o", str(file)]).exit_code == 0
+    page = visit(file)
+    assert "loss 0.0025 in epoch 999" in page.locator("#curves h3").all_inner_texts()
+    line = page.locator("#curves g:has(> title:text-is('loss'))")
+    assert line.locator("> path").bounding_box()["width"] > 600
+    depths = [float(point.get_attribute("y")) for point in line.locator("use").all()]
+    assert len(depths) > 64
+    assert depths == sorted(set(depths)), "the loss falls"
+    assert "allgather x" in page.locator("#graph svg title").all_text_contents()
+
+
 def report_of_job(tmp_path, *arguments, **options):
     """Run `uneven.py` on two hosts of two ranks, with checkpoints. Return the file of its report."""
     record, file = tmp_path / "run.json", tmp_path / "report.html"

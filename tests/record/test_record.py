@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskgraph.errors import UsageError
+from taskgraph.protocol.pulse import JobPosition
 from taskgraph.record import bounds, words
 from taskgraph.record.format import decode, encode
 from taskgraph.record.model import Event, Point, Times, Variable
@@ -129,3 +130,12 @@ def test_times_are_written_for_people(seconds, text):
 
 def test_a_terminal_gets_no_control_characters():
     assert words.printable("größe\x1b[2J\n") == "größe\\x1b[2J\\n"
+
+
+def test_steps_of_minutes_keep_their_exact_speed_in_a_long_run():
+    history = tuple(Point(at, at // 300) for at in range(0, 300 * bounds.POINTS, 300))
+    for now in range(history[-1].at + 1, history[-1].at + 801):
+        history = bounds.with_point(history, Point(now, now // 300))
+    position = JobPosition("epoch", now // 300, now // 300 + 2)
+    record = replace(simulated_record(1), history=history, events=(), written_at=now, position=position)
+    assert (1 / record.speed, record.left_s) == pytest.approx((300, 400))

@@ -117,9 +117,19 @@ def test_lines_come_every_ten_seconds_and_not_before(clock, stream):
         clock.now += 1
     progress.close()
     assert stream.getvalue().splitlines() == [
-        "taskgraph: epoch 1400 of 5000",
-        "taskgraph: epoch 1800 of 5000, 40.0 epochs/s",
+        "taskgraph: epoch 1400 of 5000, 40.0 epochs/s, 1 min 30 s left",
+        "taskgraph: epoch 1800 of 5000, 40.0 epochs/s, 1 min 20 s left",
     ]
+
+
+@pytest.mark.parametrize("mode", ["lines", "bar"])
+def test_epochs_of_minutes_have_their_pace_and_the_remaining_time_counts_down(clock, stream, mode):
+    progress = Progress(mode, stream=stream, clock=clock)
+    progress.logged = lambda: "loss 0.25" + ", more 1" * 50
+    for second in range(0, 401, 5):
+        progress.update(second // 185, 10)
+        clock.now += 5
+    assert "3 min 05 s per epoch, 24 min 10 s left, loss 0.25" in stream.getvalue().splitlines()[-1]
 
 
 def test_a_line_names_the_job_and_leaves_out_what_nobody_knows(clock, stream):
@@ -267,8 +277,8 @@ def test_pace_is_that_of_the_last_seconds_not_of_the_whole_job():
 def test_pace_of_slow_epochs_is_in_seconds_per_epoch():
     pace = Rate()
     pace.note(0, 0)
-    pace.note(50, 4)
-    assert str(pace) == "12.5 s per epoch"
+    pace.note(30, 4)
+    assert str(pace) == "7.5 s per epoch"
 
 
 def test_pace_is_silent_when_nothing_moves_and_starts_anew_when_the_job_resumed_from_before():

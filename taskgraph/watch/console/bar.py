@@ -6,7 +6,8 @@ import os
 from typing import TextIO
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+from rich.text import Text
 
 from taskgraph.ids import Epoch
 
@@ -25,23 +26,24 @@ class Bar:
         self._console = Console(file=stream, force_terminal=True, highlight=False)
         self._picture = Progress(
             TextColumn("{task.description}", markup=False),
-            BarColumn(bar_width=30),
+            BarColumn(bar_width=20),
             MofNCompleteColumn(),
-            TimeRemainingColumn(),
-            TextColumn("{task.fields[pace]}"),
             console=self._console,
             auto_refresh=False,
         )
-        self._line = self._picture.add_task("", total=None, pace="")
+        self._line = self._picture.add_task("", total=None)
 
-    def draw(self, name: str, epoch: Epoch, epochs: int | None, pace: str) -> None:
+    def draw(self, name: str, epoch: Epoch, epochs: int | None, figures: str) -> None:
         """Replace the bar that was drawn before, in a single write."""
         self._picture.tasks[0].total = epochs  # `update` would ignore None
-        self._picture.update(self._line, description=name, completed=epoch, pace=pace)
+        self._picture.update(self._line, description=name, completed=epoch)
         with self._console.capture() as captured:
             width = _width(self._stream) - 1  # some terminals wrap when the last column is used
             self._console.print(self._picture.get_renderable(), width=width, no_wrap=True, crop=True, end="")
-        self._stream.write("\r" + captured.get().rstrip("\n") + CLEAR_TO_END)
+        bar = captured.get().rstrip("\n")
+        rest = Text(f" {figures}")  # not a column, since many logged numbers would squeeze the others out
+        rest.truncate(max(width - Text.from_ansi(bar).cell_len, 1), overflow="ellipsis")
+        self._stream.write(f"\r{bar}{rest.plain if len(rest) > 1 else ''}{CLEAR_TO_END}")
         self._stream.flush()
 
     def finish(self) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal, TextIO
 
 from taskgraph.ids import Epoch
 from taskgraph.notices import discard_standard_error, notice, write_lines
+from taskgraph.record.words import duration, speed
 
 if TYPE_CHECKING:
     from taskgraph.watch.console.bar import Bar
@@ -22,29 +23,45 @@ WINDOW_S = 10.0
 
 
 class Rate:
-    """The epochs, or steps, per second over the last `WINDOW_S` seconds. Only one thread may call it at a time."""
+    """The recent epochs, or steps, per second. Only one thread may call it at a time.
+
+    It is measured from the end of one epoch to the end of another, at least `WINDOW_S` seconds apart if possible.
+    """
 
     def __init__(self, unit: str = "epoch") -> None:
         self._unit = unit
-        self._seen: deque[tuple[float, Epoch]] = deque()
+        self._changes: deque[tuple[float, Epoch]] = deque()
+        self._still_s = 0.0
 
     def note(self, now: float, epoch: Epoch) -> None:
         """Record that `epoch` epochs were finished at time `now`, in seconds."""
-        if self._seen and epoch < self._seen[-1][1]:
-            self._seen.clear()  # the job has resumed from an older boundary
-        self._seen.append((now, epoch))
-        while len(self._seen) > 2 and self._seen[1][0] <= now - WINDOW_S:
-            self._seen.popleft()
+        changes = self._changes
+        if changes and epoch < changes[-1][1]:
+            changes.clear()  # the job has resumed from an older boundary
+        if not changes or epoch > changes[-1][1]:
+            changes.append((now, epoch))
+            while len(changes) > 2 and changes[1][0] <= now - WINDOW_S:
+                changes.popleft()
+        self._still_s = now - changes[-1][0]
+
+    @property
+    def _epoch_s(self) -> float:
+        """The time of an epoch; 0 if it is unknown, or if the job has stood still for much longer."""
+        if len(self._changes) < 2:
+            return 0.0
+        (before, first), (after, last) = self._changes[0], self._changes[-1]
+        epoch_s = (after - before) / (last - first)
+        return epoch_s if self._still_s < max(WINDOW_S, 3 * epoch_s) else 0.0
+
+    def left(self, epochs: int) -> str:
+        """Return the time for so many more epochs as text, or an empty string. The first of them is under way."""
+        epoch_s = self._epoch_s
+        left_s = epochs * epoch_s - min(self._still_s, epoch_s)
+        return f"{duration(max(left_s, 1))} left" if left_s > 0 else ""
 
     def __str__(self) -> str:
-        """Return the pace as text, or an empty string if it is unknown or no epoch was finished."""
-        if len(self._seen) < 2:
-            return ""
-        (before, first), (now, last) = self._seen[0], self._seen[-1]
-        if last == first or now <= before:
-            return ""
-        rate = (last - first) / (now - before)
-        return f"{rate:.1f} {self._unit}s/s" if rate >= 1 else f"{1 / rate:.1f} s per {self._unit}"
+        """Return the pace as text, or an empty string if it is unknown."""
+        return speed(1 / self._epoch_s, self._unit) if self._epoch_s else ""
 
 
 log = logging.getLogger(__name__)
@@ -69,6 +86,11 @@ class Progress:
         The stream to write to. Default: ``sys.stderr``.
     clock
         Returns the time in seconds.
+
+    Attributes
+    ----------
+    logged
+        Returns the newest logged numbers as text.
     """
 
     def __init__(
@@ -91,7 +113,9 @@ class Progress:
         self._bar: Bar | None = None
         self._shown: tuple[Epoch, int | None] | None = None
         self._latest: tuple[Epoch, int | None] = (0, None)
-        self._next = clock() + (LINE_EVERY_S if mode == "lines" else 0)
+        self._next = clock()
+        self._next_line = self._next + LINE_EVERY_S
+        self.logged: Callable[[], str] = str
 
     def update(self, epoch: Epoch, epochs: int | None = None, name: str | None = None, where: str = "") -> None:
         """Record that `epoch` of `epochs` epochs are finished (None: the total is unknown), and perhaps a new name.
@@ -104,9 +128,11 @@ class Progress:
         if now < self._next or self._mode == "off" or not self._lock.acquire(blocking=False):
             return
         try:
-            self._next = now + (LINE_EVERY_S if self._mode == "lines" else BAR_EVERY_S)
-            self._pace.note(now, epoch)
-            self._show()
+            self._next = now + BAR_EVERY_S
+            self._pace.note(now, epoch)  # also between two lines, to see when an epoch ends
+            if self._mode == "bar" or now >= self._next_line:
+                self._next_line = now + LINE_EVERY_S
+                self._show()
         finally:
             self._lock.release()
 
@@ -129,16 +155,23 @@ class Progress:
             self._attempt(lambda: self._draw(epoch, epochs))
         elif self._mode == "lines":
             done = f"{epoch}" if epochs is None else f"{epoch} of {epochs}"
-            figures = [f"{self._where} ({done} done)" if self._where else f"{self._unit} {done}", str(self._pace)]
+            figures = [
+                f"{self._where} ({done} done)" if self._where else f"{self._unit} {done}",
+                self._figures(epoch, epochs),
+            ]
             line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
             self._attempt(lambda: write_lines(self._stream, [notice(line)]))
+
+    def _figures(self, epoch: Epoch, epochs: int | None) -> str:
+        left = "" if epochs is None else self._pace.left(epochs - epoch)
+        return ", ".join(filter(None, [str(self._pace), left, self.logged()]))
 
     def _draw(self, epoch: Epoch, epochs: int | None) -> None:
         if self._bar is None:
             from taskgraph.watch.console.bar import Bar  # rich takes a tenth of a second to import
 
             self._bar = Bar(self._stream)
-        self._bar.draw(self._name, epoch, epochs, str(self._pace))
+        self._bar.draw(self._name, epoch, epochs, self._figures(epoch, epochs))
 
     def _attempt(self, write: Callable[[], None]) -> None:
         """Write if the stream will not block. After an error nothing more is written to it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Literal
 
 from taskgraph.config import Config
@@ -20,7 +20,8 @@ from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
 from taskgraph.protocol.weights import heaviest_load
-from taskgraph.record.model import Event, Record
+from taskgraph.record.curves import newest_as_text
+from taskgraph.record.model import Curve, Event, Record
 from taskgraph.record.words import MOST, counted, duration, printable, several
 from taskgraph.system.launcher import Launched, launchers, terminal
 from taskgraph.system.processes import Process
@@ -197,6 +198,10 @@ class Reporter:
         at = self.position(epochs)
         if at.is_in_loop or at.done:
             self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
+
+    def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
+        """Show the newest values of these curves with the progress."""
+        self._progress.logged = lambda: printable(newest_as_text(curves()))
 
     def resumes(self, checkpoint: Name, where: str) -> None:
         """Print that the job resumes from a checkpoint."""

@@ -1,0 +1,71 @@
+"""``taskgraph log``."""
+
+from __future__ import annotations
+
+import csv
+import sys
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import closing
+from itertools import groupby
+from pathlib import Path
+
+import click
+
+from taskgraph.record.words import counted
+from taskgraph.tasks.log_file import HEADER, LogFile
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option("--task", type=click.IntRange(0), help="Use only the values of this task.")
+@click.option(
+    "--tensorboard",
+    metavar="DIRECTORY",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Write the mean of each name in each epoch as a run for TensorBoard.",
+)
+def log(file: Path, task: int | None, tensorboard: Path | None) -> None:
+    """Print the numbers that a job has logged as CSV, or export them for TensorBoard.
+
+    FILE is the .csv file that the job's option log names. While the job is unfinished, its rows are read from
+    FILE.parts, and may include epochs that will be repeated.
+    """
+    source = LogFile(Path(str(file.expanduser().resolve()).removesuffix(".parts")))
+    try:
+        if not (source.path.is_file() or source.parts.is_dir()) or source.is_foreign:
+            raise click.ClickException(f"{file} is not a log: name the .csv file of a job with the option log")
+        rows = source.rows(task)
+        if tensorboard is None:
+            sys.stdout.buffer.write(HEADER)
+            sys.stdout.buffer.writelines(rows)
+        else:
+            count = _export(rows, tensorboard.expanduser())
+            click.echo(f"wrote {counted(count, 'value')}; view them with: tensorboard --logdir {tensorboard}")
+    except BrokenPipeError:  # click ends quietly, as `| head` expects
+        raise
+    except OSError as error:
+        raise click.ClickException(str(error)) from None
+    except ValueError as error:
+        raise click.ClickException(f"{file} is damaged: {error}") from None
+
+
+def _export(rows: Iterable[bytes], directory: Path) -> int:
+    """Write an event file, and return the number of its values."""
+    try:
+        from tensorboard.summary import Writer
+    except ImportError:
+        raise click.ClickException("the export needs TensorBoard: pip install tensorboard") from None
+    if any(directory.glob("*tfevents*")):
+        raise click.ClickException(f"{directory} has a run already, which TensorBoard would mix in: name a new one")
+    directory.mkdir(parents=True, exist_ok=True)
+    count = 0
+    with closing(Writer(str(directory))) as writer:
+        for epoch, of_epoch in groupby(csv.reader(row.decode() for row in rows), key=lambda row: int(row[0])):
+            by_name = defaultdict(list)
+            for _, _, name, value in of_epoch:
+                by_name[name].append(float(value))
+            for name, values in by_name.items():
+                writer.add_scalar(name, sum(values) / len(values), epoch)
+            count += len(by_name)
+    return count

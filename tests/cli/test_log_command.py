@@ -1,0 +1,35 @@
+"""``taskgraph log``."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from taskgraph.cli.main import main
+from tests.tasks.test_log import run
+
+
+def log(*words):
+    return CliRunner().invoke(main, ["log", *map(str, words)])
+
+
+def test_it_prints_the_rows_of_a_job_that_has_failed(tmp_path):
+    with pytest.raises(ZeroDivisionError):
+        run(tmp_path, 5, lambda epoch: {"x": 1 / (2 - epoch)})
+    assert log(tmp_path / "fit.csv", "--task", 1).stdout == "epoch,task,name,value\n0,1,x,0.5\n1,1,x,1.0\n"
+
+
+def test_tensorboard_reads_the_means_of_the_tasks(tmp_path):
+    file, directory = tmp_path / "fit.csv", tmp_path / "runs"
+    file.write_text('epoch,task,name,value\n0,0,"a,b",1\n0,1,"a,b",2\n7,0,"a,b",0.25\n')
+    assert log(file, "--tensorboard", directory).exit_code == 0
+    events = EventAccumulator(str(directory)).Reload().Tensors("a,b")
+    assert [(event.step, *event.tensor_proto.float_val) for event in events] == [(0, 1.5), (7, 0.25)]
+    assert "has a run already" in log(file, "--tensorboard", directory).output
+
+
+def test_other_files_are_refused(tmp_path):
+    for path in (__file__, tmp_path, tmp_path / "missing.csv"):
+        done = log(path)
+        assert (done.exit_code, "is not a log" in done.output) == (1, True)
