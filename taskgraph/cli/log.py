@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from taskgraph.record.words import counted
-from taskgraph.tasks.log_file import HEADER, LogFile
+from taskgraph.tasks.log_file import HEADER, CsvLog
 
 
 @click.command()
@@ -31,7 +31,7 @@ def log(file: Path, task: int | None, tensorboard: Path | None) -> None:
     FILE is the .csv file that the job's option log names. While the job is unfinished, its rows are read from
     FILE.parts, and may include epochs that will be repeated.
     """
-    source = LogFile(Path(str(file.expanduser().resolve()).removesuffix(".parts")))
+    source = CsvLog(Path(str(file.expanduser().resolve()).removesuffix(".parts")))
     try:
         if not (source.path.is_file() or source.parts.is_dir()) or source.is_foreign:
             raise click.ClickException(f"{file} is not a log: name the .csv file of a job with the option log")

@@ -125,7 +125,7 @@ class Journal:
     def end(self, state: State, message: str) -> None:
         """Note how the run has ended. One that was stopped is where its checkpoint is."""
         record = self.record = replace(self.record, state=state, ending=message[:1000])
-        if state == "finished" and record.kind == "graph":  # with a lookahead, ranks may have run past the end
+        if state == "finished" and record.position.unit == "epoch":  # a lookahead may have run past the end
             self.record = replace(record, curves=curves.before(record.curves, record.position.done))
         for last in [one for one in record.events if one.kind == "checkpoint" and state == "stopped"][-1:]:
             self.record = replace(record, position=replace(record.position, done=last.step, where=last.where))

@@ -23,7 +23,7 @@ from taskgraph.protocol.pacing import WORK_PER_COST
 from taskgraph.record import bounds
 from taskgraph.record.curves import Series
 from taskgraph.record.model import Curve
-from taskgraph.tasks.log_file import LogFile, Written, unique_name
+from taskgraph.tasks.log_file import CsvLog, Written, unique_name
 from taskgraph.tasks.on_commit import CommitCalls
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class RankLog:
     """
 
     def __init__(self, config: Config) -> None:
-        self.file = None if config.log is None else LogFile.of_job(config.log, config.name)
+        self.file = None if config.log is None else CsvLog.of_job(config.log, config.name)
         self.series: dict[str, Series] = {}
         self.room = RANK_ROWS
         self.sorts_names = config.needs.composes_graphs
@@ -223,7 +223,7 @@ def split_log(part: bytes) -> tuple[bytes, bytes]:
     return part[:end], part[end:]
 
 
-def _prepare(file: LogFile) -> None:
+def _prepare(file: CsvLog) -> None:
     try:
         if file.is_foreign:
             raise UsageError(f"log='{file.path}' would replace a file that is not a log: choose another name")

@@ -48,7 +48,7 @@ class Written:
     is_final: bool = False
 
 
-class LogFile:
+class CsvLog:
     """The file at a path, with its parts. All methods may raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
@@ -56,7 +56,7 @@ class LogFile:
         self.parts = path.with_name(f"{path.name}.parts")
 
     @classmethod
-    def of_job(cls, option: str, job: str) -> LogFile:
+    def of_job(cls, option: str, job: str) -> CsvLog:
         """Return the file that the option ``log`` names: a ``.csv`` file, or a directory for several jobs."""
         path = Path(option).expanduser().resolve()
         return cls(path if path.suffix.lower() == ".csv" else path / f"{job}.csv")
