@@ -87,14 +87,18 @@ class Pattern(NamedTuple):
     divides
         Whether a value has an item for each task of the group, which only that task gets.
     runs_as
-        Its implementation: `taskgraph._native.tree_collective` or `taskgraph._native.exchange`.
+        Its implementation: `taskgraph._native.tree_collective` or `taskgraph._native.exchange`. ``"local"`` is a tree
+        of the tasks of each process.
+    is_update
+        Whether it only makes tasks meet for an update of replicated state (`taskgraph.tasks.replicated`).
     """
 
     puts: Literal["group", "root"]
     gets: Literal["group", "root"]
     joins: Literal["op", "list", None]
     divides: bool = False
-    runs_as: Literal["tree", "mail"] = "tree"
+    runs_as: Literal["tree", "mail", "local"] = "tree"
+    is_update: bool = False
 
 
 COLLECTIVES = {
@@ -106,6 +110,8 @@ COLLECTIVES = {
     "broadcast": Pattern("root", "group", None),
     "scatter": Pattern("root", "group", None, divides=True, runs_as="mail"),
     "exchange": Pattern("group", "group", None, runs_as="mail"),
+    "joint update": Pattern("group", "group", "op", is_update=True),
+    "local update": Pattern("group", "group", "op", runs_as="local", is_update=True),
 }
 """The collectives, by the name of their method of `Context`. No other code tests these names."""
 
@@ -147,8 +153,20 @@ class CollectiveId(NamedTuple):
         return (self.root,) if self.root is not None and self.pattern.gets == "root" else self.group
 
     def __str__(self) -> str:
+        if self.pattern.is_update:
+            return f"{self.kind} {self.tag}"
         root = "" if self.root is None else f", root {self.root}"
         return f"{self.kind} {self.tag!r} ({self.op and f'{self.op}, '}{tasks_as_text(self.group)}{root})"
+
+
+class ReplicatedId(NamedTuple):
+    """A replicated object: its name, and the tasks that have it."""
+
+    name: str
+    group: Sequence[TaskId]
+
+    def __str__(self) -> str:
+        return f"{self.name!r} of {tasks_as_text(self.group)}"
 
 
 def tasks_as_text(tasks: Sequence[TaskId]) -> str:

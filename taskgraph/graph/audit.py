@@ -26,6 +26,7 @@ from taskgraph.graph.imports import around_imports
 from taskgraph.graph.init_comparison import AttributeDifference, InitComparison
 from taskgraph.graph.objects import ProtectedObjects, roots_of
 from taskgraph.graph.protected_twice import ProtectedTwice
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.shared_values import SharedValues
 from taskgraph.graph.task_digests import Digests, TaskDigests, digests_of
@@ -93,6 +94,7 @@ class GraphAudit:
         self._board, self._driver = board, DriverVariables(variables, definition.build)
         self._inits = None if board is None else InitComparison(board)
         self._protected_twice = ProtectedTwice(self._driver, board)
+        self._replicated: list[ReplicatedObject] = []
         self._builds = 0
         self._read_by_builds: Cache = {}
         self._unrepeatable: dict[type, tuple[dict[str, set[str]], LossCause]] = {}
@@ -135,6 +137,7 @@ class GraphAudit:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
         self.close()
         self._read_by_builds.clear()
+        self._replicated = list(dict.fromkeys(one for task in primaries for one in replicated_of(task.framework)))
         self._boundary = self._next_watched = self._looked_at_boundary = boundary
         with self._harmless():
             self._generators = self._shared_generators()
@@ -153,6 +156,8 @@ class GraphAudit:
             began = time.perf_counter()
             with self._harmless():
                 self._shared.before_epoch()
+                for replicated in self._replicated:
+                    replicated.watch()
             self._cost_s += time.perf_counter() - began
 
     def look(self, epoch: Epoch) -> Epoch:
@@ -219,7 +224,7 @@ class GraphAudit:
         load_adapters()
         # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
-            replica.began = beginning_of(self._definition, replica.id, replica.task, files, cache)
+            replica.began = beginning_of(self._definition, replica.framework, replica.task, files, cache)
         if self._inits is not None:
             self._inits.built(replica.id, digests_of(replica, complete=True).of_unprotected(cache), files)
 
@@ -250,14 +255,18 @@ class GraphAudit:
         if task is replica.task or not isinstance(task, Task):
             return {}
         framework = Framework(
-            replica.id, replica.framework.num_tasks, replica.framework.is_primary, lambda status: None
+            replica.id,
+            replica.framework.num_tasks,
+            replica.framework.is_primary,
+            lambda status: None,
+            replica.framework.find_replicated,
         )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(replica.id, task).init(framework)
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]
         objects = roots_of(framework.take_objects())
-        return TaskDigests(task, arrays, objects, complete=True).of_all()
+        return TaskDigests(task, arrays, objects, replicated_of(framework), complete=True).of_all()
 
     def _adopt(self, primaries: Sequence[Replica]) -> set[TaskId]:
         """Scan the tasks that have survived, and take note of the others. Return the latter."""
@@ -362,7 +371,8 @@ class GraphAudit:
         with self._harmless():
             self._look_at_generators()
             self._look_at_protected()
-            for gap in self._shared.findings():
+            writes = [gap for one in self._replicated for gap in one.findings(goes_on=self._is_watching)]
+            for gap in *writes, *self._shared.findings():
                 self._note(gap.subject, gap)
             if self._is_watching:
                 self._scan(tasks)

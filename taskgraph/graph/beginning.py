@@ -16,11 +16,13 @@ from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Config
 from taskgraph.graph.attribute_watch import attributes_of_task
 from taskgraph.graph.driver import DriverVariables, changed_by_init
+from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.ids import TaskId
 from taskgraph.notices import say
 from taskgraph.snapshots.definition import Conclude, JobDefinition
+from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.contents import Cache
@@ -36,15 +38,16 @@ _LINKED_EPOCHS = 3
 
 
 def beginning_of(
-    definition: JobDefinition, task_id: TaskId, task: Task, files: Mapping[str, int], cache: Cache
+    definition: JobDefinition, framework: Framework, task: Task, files: Mapping[str, int], cache: Cache
 ) -> TaskBeginning:
     """Return the beginning of a task whose `init` has just returned, given the versions of the files it has read."""
-    neighbors = []
+    task_id, replicated, neighbors = framework.task_id, replicated_of(framework), []
     for name, linkage in sorted(definition.linkages.items()):
         with suppress(Exception):  # the epoch that uses the linkage reports its error
             for epoch in range(_LINKED_EPOCHS):
                 neighbors.append((name, list(map(int, linkage(task_id, definition.config.num_tasks, epoch)))))
-    found = _by_attribute(task, TaskDigests(task, (), (), complete=True).of_all(cache))
+    found = _by_attribute(task, TaskDigests(task, (), (), replicated, complete=True).of_all(cache))
+    found |= {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
     found |= {LINKAGES: checksum(neighbors)} | {FILE + path: version for path, version in files.items()}
     return TaskBeginning(found, partial(_sampled_beginning, task))
 
@@ -54,6 +57,7 @@ def choose_checkpoints(
 ) -> Config:
     """Call `JobNumber.choose` with tasks that are built only for it. The driver's generators stay as they are."""
     driver, before = DriverVariables(variables, definition.build), dict[str, Digests]()
+    table = ReplicatedTable(definition.replicate)
 
     def beginning_of_copy(task_id: TaskId) -> Mapping[str, int]:
         load_adapters()
@@ -61,11 +65,11 @@ def choose_checkpoints(
         with SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
             before.update(before or driver.digests())
             if isinstance(task := definition.build(task_id), Task):
-                framework = Framework(task_id, definition.config.num_tasks, True, lambda status: None)
+                framework = Framework(task_id, definition.config.num_tasks, True, lambda status: None, table.find)
                 set_context(task, framework.outside_epoch)
                 definition.wrap(task_id, task).init(framework)
                 load_adapters()
-                return beginning_of(definition, task_id, task, {}, {})
+                return beginning_of(definition, framework, task, {}, {})
         return {}
 
     config = number.choose(beginning_of_copy, share, conclude)

@@ -20,14 +20,15 @@ from taskgraph.graph.beginning import choose_checkpoints
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
-from taskgraph.ids import TaskId
+from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
 from taskgraph.snapshots.replica import Replica
-from taskgraph.tasks.framework import Framework, Saved, SavedObjects
+from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 
@@ -235,8 +236,16 @@ class _GraphDefinition(JobDefinition):
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task
 
+    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        return ReplicatedObject(replicated, build, self.config)
+
     def replica_of(self, task: Task, framework: Framework) -> Replica:
-        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {**framework.close_init()}
+        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {
+            **framework.close_init(),
+            **framework.replicated_states,
+        }
+        for replicated in replicated_of(framework):
+            replicated.add_task(framework.task_id, task)
         saved = None
         if objects := framework.take_objects():
             saved = ProtectedObjects(task, framework, objects, is_readable=self.config.checkpoint is not None)

@@ -30,18 +30,19 @@ from taskgraph.tasks.framework import Framework, ObjectParts, SavedObjects, Stor
 from taskgraph.tasks.task import Task
 
 
-class _ObjectState(LoopState):
+class ObjectState(LoopState):
     """Some objects by name, and all that they lead to.
 
     A loop is restored only in a program that has just started. A task is also restored on a rank that survives, over
     the changes of later epochs. So a snapshot may leave out nothing because it is still as `init` has made it.
     """
 
-    def __init__(self, task: Task, framework: Framework, objects: Mapping[str, object]) -> None:
+    def __init__(self, task: object, framework: Framework | None, objects: Mapping[str, object]) -> None:
         self._objects = dict(objects)
         self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
         self.outside = Outside()
-        self.outside.objects["(framework)"] = framework
+        if framework is not None:
+            self.outside.objects["(framework)"] = framework
         super().__init__((), task)
         self._first = {path: known for path, known in self._first.items() if not self._found[path][0].flags.writeable}
 
@@ -55,6 +56,23 @@ class _ObjectState(LoopState):
         slots = [Slot(name, value) for name, value in self._objects.items()]
         without_task = Shortcuts(summary=lambda value: 0 if value is self._task else None)
         return entries_of(slots, self._all_paths(), digests=digests, shortcuts=without_task)
+
+    def gaps(self) -> Iterator[Gap]:
+        """Yield what a restore would not bring back, as far as can be told before the first epoch."""
+        yield from opaque_among(self.found)
+        entries = self.entries(digests=False).values()
+        yield from DryRun({id(value): path for path, (value, _) in self.found.items()}).before_steps(entries)
+        yield from views_among(entries)
+
+    @property
+    def can_roll_back(self) -> bool:
+        """Whether `from_parts` can still restore the objects. Python cannot revive a generator that has ended."""
+        values = (value for value, _ in self.found.values())
+        return not any(isinstance(value, GeneratorType) and value.gi_frame is None for value in values)
+
+    def digests(self) -> dict[str, int]:
+        """Return a checksum of each protected value, by path."""
+        return {path: entry.digest for path, entry in self.entries().items()}
 
     def to_parts(self, shared_names: Set[str], *, is_readable: bool) -> ObjectParts:
         """Return the state. With `is_readable` it has a table of paths, by which other programs read a checkpoint."""
@@ -149,7 +167,7 @@ class ProtectedObjects(SavedObjects):
         load_adapters()
         with self._explained():
             self.roots = roots_of(objects)
-            self._state = _ObjectState(task, framework, objects)
+            self._state = ObjectState(task, framework, objects)
         attributes = attributes_of(task)
         named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
         self._names = [(names, root) for names, root in named if names]
@@ -160,21 +178,17 @@ class ProtectedObjects(SavedObjects):
         return self._state.found
 
     def gaps(self) -> Iterator[Gap]:
-        """Yield what a restore would not bring back, as far as can be told before the first epoch."""
-        yield from opaque_among(self._state.found)
-        entries = self._state.entries(digests=False).values()
-        yield from DryRun({id(value): path for path, (value, _) in self._state.found.items()}).before_steps(entries)
-        yield from views_among(entries)
+        """See `ObjectState.gaps`."""
+        return self._state.gaps()
 
     @property
     def can_roll_back(self) -> bool:
-        """Whether `load` can still restore the objects. Python cannot revive a generator that has ended."""
-        values = (value for value, _ in self._state.found.values())
-        return not any(isinstance(value, GeneratorType) and value.gi_frame is None for value in values)
+        """Whether `load` can still restore the objects."""
+        return self._state.can_roll_back
 
     def digests(self) -> dict[str, int]:
         """Return a checksum of each protected value, by path."""
-        return {path: entry.digest for path, entry in self._state.entries().items()}
+        return self._state.digests()
 
     def check_names(self) -> None:
         """Raise `UsageError` if the task has assigned other objects to all names of a protected one."""

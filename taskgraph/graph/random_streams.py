@@ -25,12 +25,27 @@ _lock = threading.RLock()
 """`taskgraph.testing.run` runs ranks as threads, which share the generators."""
 
 
-def call_seeded(key: tuple[int | str, ...], function: Callable[..., _Result], *arguments: Any) -> _Result:
-    """Seed all global generators from a key, and call a function."""
-    seed = int.from_bytes(blake2b(repr(key).encode(), digest_size=16).digest(), "little")
+def seed_of(key: tuple[int | str, ...]) -> int:
+    """Return the seed for a key."""
+    return int.from_bytes(blake2b(repr(key).encode(), digest_size=16).digest(), "little")
+
+
+def call_apart(key: tuple[int | str, ...], function: Callable[[], _Result]) -> _Result:
+    """Do the same as `call_seeded`, and leave the generators as they were."""
     with _lock:
         load_adapters()
-        random_state.seed_all(seed)
+        before = random_state.take()
+        try:
+            return call_seeded(key, function)
+        finally:
+            random_state.restore(before)
+
+
+def call_seeded(key: tuple[int | str, ...], function: Callable[..., _Result], *arguments: Any) -> _Result:
+    """Seed all global generators from a key, and call a function."""
+    with _lock:
+        load_adapters()
+        random_state.seed_all(seed_of(key))
         return function(*arguments)
 
 

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.graph.attribute_watch import attributes_of_task
 from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.contents import Cache, ContentReader
@@ -36,12 +37,20 @@ class TaskDigests:
     ----------
     arrays, objects
         Its protected arrays, and its other protected objects.
+    replicated
+        Its replicated objects.
     complete
         Whether to read every element of large objects, and not a sample.
     """
 
     def __init__(
-        self, task: object, arrays: Sequence[NDArray[Any]], objects: Iterable[object], *, complete: bool = False
+        self,
+        task: object,
+        arrays: Sequence[NDArray[Any]],
+        objects: Iterable[object],
+        replicated: Sequence[ReplicatedObject] = (),
+        *,
+        complete: bool = False,
     ) -> None:
         self._task, self._is_complete = task, complete
         # The views keep their arrays alive. A further reference would hide that the task has dropped one.
@@ -51,7 +60,8 @@ class TaskDigests:
         self._starts: list[int] = []
         self._ends: list[int] = []
         """For each start, the highest end of the memory that starts there or below."""
-        self.add_protected(objects)
+        self._replicated = replicated
+        self.add_protected([*objects, *(one.value for one in replicated)])
 
     def add_protected(self, objects: Iterable[object]) -> None:
         """Leave out some objects from now on, and all that they lead to."""
@@ -66,7 +76,7 @@ class TaskDigests:
 
     def is_protected(self, value: object) -> bool:
         """Return whether an object is protected, or shows memory that is."""
-        if id(value) in self._protected or id(value) in self._arrays:
+        if id(value) in self._protected or id(value) in self._arrays or self._is_replicated(value):
             return True
         array = numbers_of(value) if self._memory else None
         if array is None:
@@ -74,6 +84,10 @@ class TaskDigests:
         low, high = byte_bounds(array)
         below = bisect_right(self._starts, low)
         return below > 0 and high <= self._ends[below - 1]
+
+    def _is_replicated(self, value: object) -> bool:
+        """Return whether a value is a replicated object now. An update may have replaced the first one."""
+        return bool(self._replicated) and any(one.has(value) for one in self._replicated)
 
     def of_attribute(self, name: str) -> Digests:
         """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
@@ -104,7 +118,7 @@ class TaskDigests:
 
     def _of_value(self, value: object, cache: Cache) -> Digests:
         # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
-        if id(value) in self._arrays and id(value) not in self._protected:
+        if (id(value) in self._arrays and id(value) not in self._protected) or self._is_replicated(value):
             return {"": 0}
         if type(value) in (int, float, str, bool) and (digest := checksum_of_atoms((value,))):
             return {"": digest}
@@ -144,7 +158,9 @@ def protected_objects(replica: Replica) -> Iterable[object]:
 
 def digests_of(replica: Replica, *, complete: bool = False) -> TaskDigests:
     """Return what computes the checksums of a task."""
-    return TaskDigests(replica.task, replica.arrays, protected_objects(replica), complete=complete)
+    return TaskDigests(
+        replica.task, replica.arrays, protected_objects(replica), replicated_of(replica.framework), complete=complete
+    )
 
 
 def is_output(value: object) -> bool:

@@ -44,6 +44,8 @@ class Decision:
         How many epochs a rank may run ahead of the last commit (`taskgraph.protocol.strides`).
     repeat
         The epochs that had run ahead and are repeated in lockstep, or None.
+    disputed
+        The boundary at which replicas have last disagreed (`taskgraph.protocol.agreement`), or -1.
     boundary
         The boundary to resume from.
     holders
@@ -86,6 +88,7 @@ class Decision:
     is_move: bool = False
     lookahead: int = 0
     repeat: Repeat | None = None
+    disputed: Epoch = -1
     boundary: Epoch
     holders: tuple[frozenset[Host], ...]
     rebuild: tuple[TaskId, ...] = ()
@@ -141,6 +144,7 @@ class Decision:
                 "move": self.is_move,
                 "lookahead": self.lookahead,
                 "repeat": self.repeat,
+                "disputed": self.disputed,
                 "boundary": self.boundary,
                 "holders": _counted(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
@@ -182,6 +186,7 @@ class Decision:
                 is_move=bool(read["move"]),
                 lookahead=int(read.get("lookahead", 0)),
                 repeat=Repeat(*map(int, read["repeat"])) if read.get("repeat") else None,
+                disputed=int(read.get("disputed", -1)),
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
                 rebuild=_between(read["rebuild"]),

@@ -254,7 +254,8 @@ class FastMember(Member):
         On the fast path, the actions that follow a snapshot come in the same tuple as `TakeSnapshot`.
         """
         fast = self.fast_commit
-        if fast is not None and (asked != NO_END or reached is not None or needs_lockstep):
+        compares = self._agreement and self.saves_next
+        if fast is not None and (asked != NO_END or reached is not None or needs_lockstep or compares):
             self._catch_up(fast)
             fast = None
         if fast is None:

@@ -111,6 +111,8 @@ def _check_members(
             continue
         others = [other for other in _composed(graphs, missing, side) if isinstance(other, CollectiveId)]
         others = [other for other in others if other != collective]
+        if collective.pattern.is_update:
+            raise _unmatched_update(collective, min(ends[side]), missing, others, epoch)
         others = [other for other in others if plain_tag(other.tag) == plain_tag(collective.tag)] or others
         has = f"it has {' and '.join(map(str, others[:_SHOWN]))}" if others else "it has no collective there"
         present = min(task for tasks in ends.values() for task in tasks)
@@ -121,6 +123,19 @@ def _check_members(
             epoch=epoch,
             channel=collective,
         )
+
+
+def _unmatched_update(
+    update: CollectiveId, present: TaskId, missing: TaskId, others: Iterable[CollectiveId], epoch: Epoch
+) -> GraphError:
+    own = [other for other in others if other.pattern.is_update]
+    rule = "all tasks of a group must compose the same updates, in the same order, on the same collectives"
+    if any(other.tag == update.tag for other in own):
+        rule = "only some tasks receive values of this epoch before it. Compose it before those processors"
+    has = " and ".join(map(str, own[:_SHOWN])) or "none"
+    return GraphError(
+        f"task {present} composed {update}, but task {missing} has {has}: {rule}", task=missing, epoch=epoch
+    )
 
 
 def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[ChannelId | CollectiveId]) -> GraphError:

@@ -19,8 +19,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 
-from taskgraph.ids import Epoch, Host, Rank, TaskId
+from taskgraph.ids import Epoch, Host, Rank, ReplicatedId, TaskId
 from taskgraph.protocol import replication
+from taskgraph.protocol.agreement import ReplicaAgreement
 from taskgraph.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
@@ -32,6 +33,7 @@ from taskgraph.protocol.messages import (
     CallExit,
     Conclude,
     Copy,
+    DigestReplicas,
     Leave,
     MarkOver,
     Purge,
@@ -268,7 +270,7 @@ class Member:
 
         self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
-        self._callbacks = CommitCallbacks()
+        self._callbacks, self._agreement = CommitCallbacks(), ReplicaAgreement(decision, self._rank)
         self._asked = NO_END
         self._contributed = True  # there is no finished epoch to report yet
         self._finishing = False
@@ -282,20 +284,25 @@ class Member:
         fenced = replication.to_fence(decision) if self._tree.is_root else ()
         return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
 
-    def restored(self, committed_called: Mapping[TaskId, Epoch]) -> RankActions:
+    def restored(
+        self, committed_called: Mapping[TaskId, Epoch], replicated: Iterable[ReplicatedId] = ()
+    ) -> RankActions:
         """Continue after `Restore`.
 
         Parameters
         ----------
         committed_called
             By task, the first epoch for which ``committed`` was not called, as the restored snapshots record it.
+        replicated
+            The replicated objects of these tasks.
         """
         assert self.decision is not None
         for task in self._tasks:
             self._callbacks.restored(
                 task, committed_called.get(task, self.decision.committed_called), self._progress.safe
             )
-        actions = self._replicate(self._snapshots.restored())
+        self._agreement = ReplicaAgreement(self.decision, self._rank, replicated)
+        actions = self._agreement.announce() + self._replicate(self._snapshots.restored())
 
         # A task that was rebuilt has no snapshot of this boundary yet. In that case `snapshot_taken` sends the report.
         if not self._snapshots.are_pending:
@@ -347,6 +354,10 @@ class Member:
         self._snapshots.reached(self.boundary, self._progress.plan)
         return self._advance([])
 
+    def digested(self, digests: Mapping[ReplicatedId, Mapping[str, int]]) -> RankActions:
+        """Continue after `DigestReplicas`."""
+        return self._advance(self._agreement.report(self.boundary, digests))
+
     def snapshot_taken(self) -> RankActions:
         """Continue after `TakeSnapshot`."""
         actions = self._replicate(self._snapshots.taken())
@@ -363,10 +374,12 @@ class Member:
 
         # A snapshot that is due comes before the contribution, so that the commit of this epoch can already make it
         # safe. But a rank without a free slot contributes first: it may take that very commit to free one.
-        can_save = snapshots.can_begin
+        can_save = snapshots.can_begin and not self._agreement.awaited(self.boundary)
         if not can_save and not self._contributed:
             self._contribute(actions)
             can_save = snapshots.can_begin  # at the root, the contribution may commit the epoch and free a slot
+        if self._awaits_agreement(actions):
+            return tuple(actions)
 
         # A rank without tasks does not stop within a stride, so it may have counted past the end of the job.
         if progress.end_boundary >= 0 and self.boundary > progress.end_boundary:
@@ -389,6 +402,17 @@ class Member:
             actions += self._callbacks.due(progress.final)
             actions.append(RunEpoch(self.boundary))
         return tuple(actions)
+
+    def _awaits_agreement(self, actions: list[RankAction]) -> bool:
+        """Return True if a snapshot that is due has to wait until its replicas agree. Begin to compare them."""
+        if not self._snapshots.are_pending or not (objects := self._agreement.awaited(self.boundary)):
+            return False
+        if self._agreement.reported == self.boundary or self._progress.committed < self.boundary:
+            self.phase = RankPhase.WAITING
+        else:
+            self.phase = RankPhase.SAVING
+            actions.append(DigestReplicas(tuple(objects)))
+        return True
 
     def _take_snapshot(self) -> TakeSnapshot:
         progress = self._progress
@@ -497,7 +521,10 @@ class Member:
         if self.phase is RankPhase.AWAY:
             return NOTHING
         actions: list[RankAction] = []
-        _HANDLERS[topic](self, source, data, actions)
+        if topic in _HANDLERS:
+            _HANDLERS[topic](self, source, data, actions)
+        else:
+            actions += self._agreement.receive(topic, data)
         return self._continue(actions)
 
     def _continue(self, actions: list[RankAction]) -> RankActions:

@@ -18,7 +18,7 @@ import struct
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple, TypeAlias
 
-from taskgraph.ids import Epoch, Generation, Rank, TaskId
+from taskgraph.ids import Epoch, Generation, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History
@@ -73,6 +73,12 @@ class Topic(IntEnum):
     """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
     BEAT = 22
     """To all neighbors in the tree: a rank has finished an epoch of a long stride (`engine.worker.long_strides`)."""
+    REPLICATES = 30
+    """To a neighbor among the ranks with a replicated object: it must have that too (`agreement`)."""
+    DIGESTS = 31
+    """To the parent among these: the digests of the replicas of a subtree."""
+    AGREED = 32
+    """To the children among these: all replicas are equal at a boundary."""
 
 
 class Copy(NamedTuple):
@@ -193,6 +199,20 @@ class TakeSnapshot(NamedTuple):
     committed_called: tuple[Epoch, ...]
 
 
+class DigestReplicas(NamedTuple):
+    """Compute the digests of replicated objects, and give them to `Member.digested`."""
+
+    objects: tuple[ReplicatedId, ...]
+
+
+class Dispute(NamedTuple):
+    """Replicas differ at a boundary. Have the job go back to its snapshots, or end it if that has not helped."""
+
+    boundary: Epoch
+    why: str
+    is_repeated: bool
+
+
 class Replicate(NamedTuple):
     """Send a snapshot to a backup. It keeps its place among the other messages to that rank.
 
@@ -288,6 +308,8 @@ RankAction: TypeAlias = (
     | Purge
     | Restore
     | TakeSnapshot
+    | DigestReplicas
+    | Dispute
     | Replicate
     | Store
     | RecordCommit

@@ -39,6 +39,8 @@ class Move:
         If this is given, no task moves. The job only goes back, to repeat epochs that have run ahead.
     lookahead
         If this is given, no task moves either, and the job goes on with this lookahead.
+    disputed
+        If this is a boundary, no task moves either: the job goes back, because replicas differ there.
     """
 
     primaries: tuple[Rank, ...]
@@ -46,19 +48,27 @@ class Move:
     why: str = ""
     repeat: Repeat | None = None
     lookahead: int | None = None
+    disputed: Epoch = -1
+
+    @property
+    def only_goes_back(self) -> bool:
+        """Whether no task is to move."""
+        return self.repeat is not None or self.lookahead is not None or self.disputed >= 0
 
     def encode(self) -> bytes:
         """Return the value of the key ``gen/<g>/move``."""
-        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat, self.lookahead
+        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat, self.lookahead, self.disputed
         return zlib.compress(json.dumps(fields).encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Move:
         """Read the value of such a key. Raises ValueError if it is invalid."""
         try:
-            primaries, weights, why, repeat, lookahead = json.loads(zlib.decompress(value))
+            primaries, weights, why, repeat, lookahead, disputed = json.loads(zlib.decompress(value))
             repeat = Repeat(*map(int, repeat)) if repeat else None
-            return cls(spread(primaries), spread(weights), str(why), repeat, lookahead and int(lookahead))
+            return cls(
+                spread(primaries), spread(weights), str(why), repeat, lookahead and int(lookahead), int(disputed)
+            )
         except (TypeError, ValueError, zlib.error) as error:
             raise ValueError(f"not a move: {value[:80]!r}") from error
 

@@ -332,7 +332,7 @@ def decide(
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = before.weights if move is None else move.weights
     repeat = before.repeat if move is None or move.repeat is None else move.repeat
-    if move is None or move.repeat is not None or move.lookahead or newly_dead or not may_move(found.exit_status):
+    if move is None or move.only_goes_back or newly_dead or not may_move(found.exit_status):
         layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
     else:
         found = _for_move(move, found, before, partial(resume, before, live, history, checkpoint))
@@ -346,6 +346,7 @@ def decide(
         is_move=not newly_dead,
         lookahead=move.lookahead if move is not None and move.lookahead else before.lookahead,
         repeat=repeat,
+        disputed=max(before.disputed, -1 if move is None else move.disputed),
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 from taskgraph.config import Config
-from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.placement import Placed
@@ -16,7 +16,7 @@ from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
 from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.codec import Codec
-from taskgraph.tasks.framework import Framework
+from taskgraph.tasks.framework import Framework, ReplicatedState
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 
@@ -78,6 +78,10 @@ class JobDefinition:
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
         return task
+
+    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        """Build the object that a task asks for by `Framework.replicated`."""
+        raise NotImplementedError
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         """Return a task whose `init` has just returned, together with its protected state."""

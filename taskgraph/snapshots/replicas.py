@@ -25,6 +25,7 @@ from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.packs import as_piece
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.device_memory import DeviceMemory
@@ -135,7 +136,7 @@ class Replicas:
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
         self.bindings: list[Bindings | None] = []
-        self.shutdowns = shutdowns
+        self.shutdowns, self.replicated = shutdowns, ReplicatedTable(definition.replicate)
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
         self.log = RankLog(definition.config)
@@ -162,7 +163,8 @@ class Replicas:
         """
         self.stop_audit()
         self.shutdowns.adopt(restore.boundary, {snapshot.task for snapshot in restore.snapshots})
-        before, self._all, self.primaries = self._kept(restore, snapshots), {}, []
+        before = self.replicated.adopt(restore, self._kept(restore, snapshots))
+        self._all, self.primaries = {}, []
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
             replica = before.get(snapshot.task)
@@ -218,6 +220,7 @@ class Replicas:
         self.stop_audit()
         saved = {old.id: self.parts(old.id) for old in self.primaries}
         self._all, self.primaries = {}, []
+        self.replicated.clear()
         for task, parts in saved.items():
             replica = self._make(task, True, snapshots)
             self._runner.caller = task
@@ -233,6 +236,7 @@ class Replicas:
     def _list_primaries(self) -> None:
         self.primaries.sort(key=lambda replica: replica.id)
         self.log.adopt(replica.log for replica in self.primaries)
+        self.replicated.note_primaries(self.primaries)
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
         self._tasks = [self._definition.wrap(replica.id, replica.task) for replica in self.primaries]
@@ -263,6 +267,7 @@ class Replicas:
                 partial(self._on_commit, replica.calls),
                 replica.log,
             )
+            replica.context._replicated = replica.framework.replicated_states
         else:
             replica.context.discard_composition()
         self._all[replica.id] = replica
@@ -290,7 +295,9 @@ class Replicas:
         task = self._definition.build(task_id)
         if not isinstance(task, Task):
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
-        framework = Framework(task_id, self._definition.config.num_tasks, is_primary, self.shutdowns.ask)
+        framework = Framework(
+            task_id, self._definition.config.num_tasks, is_primary, self.shutdowns.ask, self.replicated.find
+        )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
         replica = self._definition.replica_of(task, framework)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol, SupportsFloat, overload
 
 import numpy as np
@@ -21,7 +22,16 @@ from taskgraph.tasks.collective import (
 )
 from taskgraph.tasks.linkage import Linkage, Static
 from taskgraph.tasks.log import TaskLog
-from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of
+from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of, refuse_if_suspending
+from taskgraph.tasks.replicated import (
+    Updatable,
+    UpdateCall,
+    check_function,
+    check_inputs,
+    is_update_of,
+    may_block,
+    reach_update,
+)
 from taskgraph.tasks.task_messenger import TaskMessenger
 
 _ROOM = 128
@@ -70,6 +80,9 @@ class Context:
     num_tasks : int
         The number of tasks in the job.
     """
+
+    _belongs_to_one_task = True
+    _replicated: Mapping[str, Updatable] = {}
 
     def __init__(
         self,
@@ -289,6 +302,58 @@ class Context:
         else:
             self._replace(at, compute, ins_, outs_)
         self._count = at + 1
+
+    def update(
+        self,
+        function: Callable[..., object],
+        name: str,
+        ins: CollectiveChannel | Sequence[CollectiveChannel] = (),
+        *,
+        copy: bool = True,
+        rng: bool = False,
+    ) -> None:
+        """Add an update of replicated state to this epoch. It runs once in each process, for all tasks there.
+
+        The processors that a task composes before the update see the old state, and later ones the new state. All tasks
+        of the object's group must compose the same updates, in the same order.
+
+        Parameters
+        ----------
+        function
+            Called as ``function(state, *values)``, with one value for each of `ins`. It changes the object in place,
+            or returns a new one of the same type, which then replaces it in the attributes of the tasks. It must not
+            refer to a task.
+        name
+            The name that `init` has given to `Framework.replicated`.
+        ins
+            One or several collectives from `allreduce`, `allgather` or `broadcast`, with or without a delay.
+        copy
+            If False, the values are read-only and valid until the epoch ends, as with ``get(copy=False)``.
+        rng
+            If True, the function gets a NumPy generator as its keyword ``rng``, which is seeded from the job's seed,
+            `name` and the epoch.
+
+        Raises
+        ------
+        UsageError
+            The task has no such state, the function refers to a task, or an input may differ between tasks.
+        """
+        check_function(name, function)
+        refuse_if_suspending(function)
+        if not isinstance(name, str) or name not in self._replicated:
+            known = ", ".join(map(repr, self._replicated)) or "none, call framework.replicated in init"
+            raise UsageError(f"update: task {self._task} has no replicated state named {name!r:.60}; it has {known}")
+        state, inputs = self._replicated[name], _several(ins)
+        check_inputs(name, inputs)
+        group, ids = state.id.group, [channel.id for channel in inputs]
+        earlier = [end.id for processor in self.composed() for end in processor.ins]
+        number = sum(is_update_of(group, channel) for channel in earlier)
+        function_name = getattr(getattr(function, "func", function), "__name__", "function")
+        tag = f"{number} of {state.id} by {function_name}({', '.join(map(str, ids))})"
+        kind = "joint update" if may_block(group, earlier + ids) else "local update"
+        meeting = self._collective(kind, tag, group, None, "sum", 0)
+        self.compose(reach_update, outs=meeting)
+        self.compose(partial(state.update, UpdateCall(function, self.epoch, number, copy, rng)), (meeting, *inputs))
 
     @property
     def rng(self) -> np.random.Generator:

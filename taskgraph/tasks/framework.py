@@ -5,18 +5,20 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from taskgraph.errors import UsageError
-from taskgraph.ids import TaskId
+from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.tasks.collective import checked_group
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.own_context import OutsideEpoch
+from taskgraph.tasks.replicated import UpdateCall
 
 Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
@@ -77,6 +79,25 @@ class SavedObjects(ABC):
     @abstractmethod
     def digests(self) -> dict[str, int]:
         """Return a checksum of each value, by path. Equal states have equal checksums, but not equal bytes."""
+
+
+class ReplicatedState(SavedObjects):
+    """An object that the tasks of a group have in common. `taskgraph.graph.replicated` implements this."""
+
+    id: ReplicatedId
+    value: Any
+
+    @abstractmethod
+    def update(self, call: UpdateCall, ins: Sequence[Any], outs: Sequence[Any]) -> None:
+        """See `taskgraph.tasks.replicated.Updatable`."""
+
+    @abstractmethod
+    def adopt(self, kept: Collection[TaskId]) -> None:
+        """Enter a generation in which only some of the tasks that refer to it go on. The next `load` restores it."""
+
+
+FindReplicated: TypeAlias = Callable[[ReplicatedId, Callable[[], object]], ReplicatedState]
+"""Returns the replicated state of this process. It calls the function if the object has to be built."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +205,16 @@ class Framework:
         True if this rank runs the task, False on its backups.
     """
 
-    def __init__(self, task_id: TaskId, num_tasks: int, is_primary: bool, shutdown: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        task_id: TaskId,
+        num_tasks: int,
+        is_primary: bool,
+        shutdown: Callable[[int], None],
+        find_replicated: FindReplicated | None = None,
+    ) -> None:
+        self.find_replicated = find_replicated
+        self.replicated_states: dict[str, ReplicatedState] = {}
         self.task_id = task_id
         self.num_tasks = num_tasks
         self.is_primary = is_primary
@@ -279,19 +309,53 @@ class Framework:
         self._state[name], self._given[name] = state, array
         return state
 
+    def replicated(self, name: str, build: Callable[[], _Object], *, among: Iterable[TaskId] | None = None) -> _Object:
+        """Return protected state that all tasks have in common, and of which each process holds one copy.
+
+        Tasks only read the object, and `Context.update` changes it. Call this in `init`, and keep the result in an
+        attribute. Do not copy from it there: in a process that takes a task over, it has been updated already.
+
+        Parameters
+        ----------
+        name
+            Name of the state, unique within the task.
+        build
+            Returns the object, which may be anything that `protect` accepts, except a plain number or text. It is
+            called once in each process, with the global random number generators seeded from the job's seed and `name`.
+        among
+            The ids of the tasks that have the object, by default all. Each of them must pass the same group.
+
+        Raises
+        ------
+        UsageError
+            The name is already in use, this task is not in the group, or `replicated` was called outside `init`.
+        """
+        self._check_name(name, "replicated")
+        if not callable(build) or (hasattr(build, "state_dict") and not isinstance(build, type)):
+            raise UsageError(
+                f"replicated({name!r}) was given a {type(build).__name__}: give a function that builds the object, as "
+                f"in framework.replicated({name!r}, lambda: ...)"
+            )
+        group = range(self.num_tasks) if among is None else checked_group("replicated", among, self.num_tasks)
+        if self.task_id not in group:
+            raise UsageError(f"replicated({name!r}) was called by task {self.task_id}: add it to among=")
+        assert self.find_replicated is not None
+        state = self.replicated_states[name] = self.find_replicated(ReplicatedId(name, group), build)
+        return cast("_Object", state.value)
+
     def shutdown(self, status: int = 0) -> None:
         """End the job after the current epoch, or after the first if called in `init`. See `Context.shutdown`."""
         self._shutdown(status)
 
-    def _check_name(self, name: object) -> None:
+    def _check_name(self, name: object, call: str = "protect") -> None:
         if not isinstance(name, str) or not name:
-            raise UsageError(f"protect: name={name!r} is not a name: give a non-empty str")
+            raise UsageError(f"{call}: name={name!r} is not a name: give a non-empty str")
         if not self._open:
             raise UsageError(
-                f"protect({name!r}) was called after init: call it in init, so that backups have the state too"
+                f"{call}({name!r}) was called after init: call it in init, so that backups have the state too"
             )
-        if name in self._state or name in self._objects:
-            raise UsageError(f"protect({name!r}) was called twice by task {self.task_id}: use another name")
+        if name in self._state or name in self._objects or name in self.replicated_states:
+            raise UsageError(f"{call}({name!r}) was called twice by task {self.task_id}: use another name")
 
     def take_objects(self) -> dict[str, object]:
         """Return the protected objects that are no arrays, by name, and forget them. For the framework."""

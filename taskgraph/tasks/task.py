@@ -27,6 +27,7 @@ class Task(ABC):
     """
 
     ctx: Any = ContextAttribute()
+    _belongs_to_one_task = True
 
     def init(self, framework: Framework) -> None:
         """Set the task up before the first epoch. Protect state that must survive failures with `framework.protect`.

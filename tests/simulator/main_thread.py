@@ -24,6 +24,7 @@ from taskgraph.protocol.shared_pieces import WaitingCopies
 from taskgraph.protocol.snapshot_plan import Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
+from tests.simulator.replicas import ReplicaChecks
 from tests.simulator.schedules import Moment
 from tests.simulator.strides import Stride, TaskError
 
@@ -68,7 +69,7 @@ class MainThreads:
     """The main threads of all ranks."""
 
     def __init__(self, world: World) -> None:
-        self._world = world
+        self._world, self._replicas = world, ReplicaChecks(world)
         self._tasks = world.schedule.tasks
 
     # ---- the loop ----
@@ -180,12 +181,20 @@ class MainThreads:
         world.checks.restored(rank, action.boundary)
 
         def done(rank: Rank) -> None:
-            rank.actions.extend(rank.member.restored(committed_called))
+            rank.actions.extend(rank.member.restored(committed_called, self._replicas.of(rank)))
             world.happens(Moment.RESTORED, rank)
 
         self.later(rank, world.delay(0.3), done)
 
+    def _digest(self, rank: Rank, action: messages.DigestReplicas) -> None:
+        digests = self._replicas.digests(rank)
+        self.later(rank, self._world.delay(0.1), lambda rank: rank.actions.extend(rank.member.digested(digests)))
+
+    def _dispute(self, rank: Rank, action: messages.Dispute) -> None:
+        self._replicas.dispute(rank, action)
+
     def _snapshot(self, rank: Rank, action: messages.TakeSnapshot) -> None:
+        self._replicas.saving(rank)
         slots = [
             Slot(snapshot, rank.state[snapshot.task], committed_called)
             for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True)
@@ -567,6 +576,8 @@ class Arrived(NamedTuple):
 
 _DO: dict[type, Any] = {
     messages.Send: MainThreads._send_order,
+    messages.DigestReplicas: MainThreads._digest,
+    messages.Dispute: MainThreads._dispute,
     messages.Purge: MainThreads._purge,
     messages.Restore: MainThreads._restore,
     messages.TakeSnapshot: MainThreads._snapshot,

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from taskgraph.protocol import (
+    agreement,
     ending,
     etcd_keys,
     failover,
@@ -207,6 +208,9 @@ MUTATIONS = {
         "the job goes back if a rank has run past its end", {halting.has_overrun: lambda end, progress: False}, 6
     ),
     "may_move": Mutation("nothing moves where the job ends", {moves.may_move: lambda exit_status: True}, 164),
+    "may_save": Mutation(
+        "replicas agree before their snapshot", {agreement.may_save: lambda boundary, agreed: True}, 283
+    ),
     "has_pieces": Mutation(
         "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9
     ),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from taskgraph.protocol.failover import DECIDERS
+from tests.simulator.replicas import with_replicas
 
 
 class Kind(Enum):
@@ -109,6 +110,9 @@ class Schedule:
     """From this boundary on, rank 1 asks for lockstep."""
     differing: frozenset[int] | None = None
     """The tasks whose shared state differs from that of the others at times. None: the job has no shared state."""
+    replicated: tuple[int, ...] = ()
+    flips_at: int = -1
+    """The tasks with a replicated object, and the boundary from which one replica is wrong."""
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -134,6 +138,7 @@ class Schedule:
             f"{f', lookahead={self.lookahead}' if self.lookahead else ''}"
             f"{f', not protected from {self.unprotected_at}' if self.unprotected_at >= 0 else ''}"
             f"{'' if self.differing is None else f', shared state that differs in tasks {sorted(self.differing)}'}"
+            f"{f', replicas in tasks {self.replicated}, wrong from {self.flips_at}' if self.replicated else ''}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -159,6 +164,7 @@ def schedule(seed: int) -> Schedule:
     plan = _running_ahead(plan) if seed % 40 in _AHEAD else plan
     plan = _moving(plan) if seed % 40 in _MOVING else plan
     plan = _sharing(plan) if seed % 40 in _SHARING else plan
+    plan = with_replicas(plan) if seed // 40 % 8 == 7 else plan
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)

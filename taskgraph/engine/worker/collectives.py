@@ -12,7 +12,7 @@ from taskgraph._native.collective import Collective, CollectiveChannel, out_key
 from taskgraph._native.exchange import Exchange
 from taskgraph._native.graph_runner import GraphRunner
 from taskgraph._native.tree_collective import TreeCollective
-from taskgraph.ids import CollectiveId, Epoch, Rank, TaskId
+from taskgraph.ids import CollectiveId, Epoch, Group, Rank, TaskId
 from taskgraph.protocol.collective_plan import piece_routes, plan
 from taskgraph.protocol.decision import Decision
 
@@ -33,7 +33,7 @@ class Collectives:
 
     def adopt(self, decision: Decision, way: Callable[[TaskId], Port | None]) -> None:
         """Enter a generation. `way` returns the connection to a task, or None for a task of this rank."""
-        self._way = way
+        self._way, self._tasks = way, decision.layout.primaries_of(self._rank)
         self._running: WeakValueDictionary[CollectiveId, Collective] = WeakValueDictionary()
         ranks, host_of, own = [replicas[0] for replicas in decision.layout.replicas], decision.host_of, self._rank
         self._plan = lru_cache(_PLANS)(partial(plan, ranks=ranks, host_of=host_of, own=own))
@@ -55,7 +55,10 @@ class Collectives:
 
     def make(self, collective: CollectiveId, due: Epoch = 0) -> Collective:
         """Return the work of this rank for a collective. With a delay, it is only for the result of the epoch `due`."""
-        key, untagged = _key_of(collective), collective._replace(tag="")
+        key = _key_of(collective)
+        if collective.pattern.runs_as == "local":
+            collective = collective._replace(group=Group(task for task in self._tasks if task in collective.group))
+        untagged = collective._replace(tag="")
         if collective.pattern.runs_as == "mail":
             return Exchange(self._runner, collective, key, due, self._way, self._routes(untagged))
         routes = partial(self._routes, untagged)

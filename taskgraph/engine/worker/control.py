@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
@@ -113,7 +114,9 @@ class NoControl:
         return False
 
     def ask_move(self, generation: Generation, move: Move) -> None:
-        """Do nothing: there is only one generation."""
+        """End the job if it cannot go on without going back: there is only one generation."""
+        if move.disputed >= 0:
+            raise UsageError(move.why)
 
     def beat(self) -> None:
         """Do nothing."""

@@ -72,6 +72,14 @@ class Copying:
     # ---- as a primary ----
 
     @counts_as("saving")
+    def digest_replicas(self, action: do.DigestReplicas) -> RankActions:
+        """Compute the digests of replicated objects."""
+        began = time.monotonic()
+        digests = {one: self._replicas.replicated[one].digests() for one in action.objects}
+        self._saving_s += time.monotonic() - began
+        return self._member.digested(digests)
+
+    @counts_as("saving")
     def take_snapshots(self, action: do.TakeSnapshot) -> RankActions:
         """Write the snapshots of a boundary."""
         began = time.monotonic()

@@ -26,7 +26,7 @@ from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.job_warnings import JobWarnings
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
-from taskgraph.errors import EpochAborted
+from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId, tasks_as_text
 from taskgraph.notices import say
 from taskgraph.protocol import halting
@@ -37,6 +37,7 @@ from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.history import History
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
+from taskgraph.protocol.moves import Move
 from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
@@ -156,6 +157,8 @@ class Worker:
             do.RunEpoch: self._epochs.run,
             do.ExplainMismatch: self._explain_mismatch,
             do.TakeSnapshot: copying.take_snapshots,
+            do.DigestReplicas: copying.digest_replicas,
+            do.Dispute: self._dispute,
             do.Restore: self._restore,
             do.Purge: self._purge,
             do.RecordCommit: self._record,
@@ -448,7 +451,19 @@ class Worker:
         self._control.resumed(self._decision)
         if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)
-        return self._member.restored(committed_called)
+        return self._member.restored(committed_called, self._replicas.replicated.in_use)
+
+    def _dispute(self, action: do.Dispute) -> None:
+        if action.is_repeated:
+            raise UsageError(
+                f"{action.why}. Going back has not helped. Likely causes: the object is built without a seed, or "
+                "changed outside ctx.update; an update is not deterministic; the hosts have different CPUs, GPUs or "
+                "libraries; or one of them is faulty"
+            )
+        say(f"{action.why}. The job goes back to the last state on which they agreed")
+        decision = self._decision
+        move = Move(decision.layout.primaries, decision.weights, action.why, disputed=action.boundary)
+        self._control.ask_move(decision.generation, move)
 
     def _purge(self, action: do.Purge) -> None:
         self._snapshots.adopt(self._member.generation, action.history)

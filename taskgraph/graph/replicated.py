@@ -1,0 +1,190 @@
+"""Build, update, save and restore a replicated object, once for all tasks of a process (`tasks.replicated`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+
+from taskgraph.config import Config
+from taskgraph.errors import UsageError
+from taskgraph.graph.objects import ObjectState
+from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
+from taskgraph.ids import Epoch, ReplicatedId, TaskId
+from taskgraph.protocol.paths import differing
+from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.entries import assign
+from taskgraph.state.gaps import Gap
+from taskgraph.state.pickling import NO_TASK
+from taskgraph.state.snapshot import SavedState
+from taskgraph.state.walk import Unkeepable
+from taskgraph.tasks.framework import Framework, ObjectParts, ReplicatedState, Stored
+from taskgraph.tasks.replicated import UpdateCall
+from taskgraph.tasks.task import Task
+
+
+class _Replaceable(ObjectState):
+    """The state of one name, to which an update may assign another object."""
+
+    def __init__(self, name: str, value: object) -> None:
+        super().__init__(NO_TASK, None, {name: value})
+        self.variables = self._objects
+
+    def apply(self, saved: SavedState) -> None:
+        super().apply(saved)
+        self.variables.update(saved.variables)
+
+
+class ReplicatedObject(ReplicatedState):
+    """The replica of one process.
+
+    Attributes
+    ----------
+    built
+        The digests of the object as `build` has returned it.
+
+    Raises
+    ------
+    UsageError
+        The object cannot be saved.
+    """
+
+    def __init__(self, replicated: ReplicatedId, build: Callable[[], object], config: Config) -> None:
+        self.id, self._config = replicated, config
+        self.value = call_apart((config.seed, replicated.name), build)
+        if atoms := [part for part in self._roots() if isinstance(part, (*ATOMS, np.generic))]:
+            raise UsageError(
+                f"replicated({replicated.name!r}): build has returned {atoms[0]!r:.60}, which no update could change: "
+                "return an array, or a dict that holds it"
+            )
+        with self._explained():
+            self._state = _Replaceable(replicated.name, self.value)
+        self._attributes: dict[TaskId, list[tuple[Task, str, int]]] = {}
+        self._saved: ObjectParts | None = None
+        self._is_restored = False
+        self._last_update: tuple[Epoch, int] | None = None
+        self._gaps = list(self._state.gaps())
+        self.built = self.digests()
+        self._expected: dict[str, int] | None = self.built
+
+    # ---- the tasks' references ----
+
+    def _roots(self) -> tuple[object, ...]:
+        """Return what an attribute of a task may refer to: the object, or an item of a tuple that it has unpacked."""
+        return (self.value, *self.value) if isinstance(self.value, tuple) else (self.value,)
+
+    def has(self, value: object) -> bool:
+        """Return True if a value is this object, or an item of this tuple."""
+        return any(value is root for root in self._roots())
+
+    def add_task(self, task_id: TaskId, task: Task) -> None:
+        """Note the attributes of a task that have to follow when the object is replaced."""
+        roots, attributes = list(enumerate(self._roots())), attributes_of(task).items()
+        self._attributes[task_id] = [
+            (task, name, at) for name, value in attributes for at, root in roots if value is root
+        ]
+
+    def _replace(self, value: object) -> None:
+        self.value = self._state.variables[self.id.name] = value
+        roots = self._roots()
+        for attributes in self._attributes.values():
+            for task, name, at in attributes:
+                assign(task, name, roots[at])
+
+    # ---- updates ----
+
+    def update(self, call: UpdateCall, ins: Sequence[Any], outs: Sequence[Any]) -> None:
+        """Make a call, unless another task of this process has."""
+        if self._last_update == (call.epoch, call.number):
+            return
+        self._last_update, self._saved = (call.epoch, call.number), None
+        self._look_for_writes()
+        key = self._config.seed, self.id.name, call.epoch, call.number
+        keywords = {"rng": np.random.default_rng(seed_of(key))} if call.rng else {}
+        function = partial(call.function, self.value, *[end.get(call.copy) for end in ins[1:]], **keywords)
+        result = call_seeded(key, function) if self._config.random_streams else function()
+        if result is not None and result is not self.value:
+            if type(result) is not type(self.value):
+                raise UsageError(
+                    f"the update of {self.id.name!r} has returned a {type(result).__name__}: return None after a "
+                    f"change in place, or the {type(self.value).__name__} that replaces the object"
+                )
+            self._replace(result)
+        if self._expected is not None:
+            self._expected = self.digests()
+
+    # ---- for the audit ----
+
+    def watch(self) -> None:
+        """Look for writes outside of updates, until `findings` ends that."""
+        if self._expected is None:
+            self._expected = self.digests()
+
+    def findings(self, *, goes_on: bool) -> list[Gap]:
+        """Return what is not protected, as far as it is new. Unless the next epoch is watched too, stop watching."""
+        self._look_for_writes()
+        if not goes_on:
+            self._expected = None
+        gaps, self._gaps = self._gaps, []
+        return gaps
+
+    def _look_for_writes(self) -> None:
+        if self._expected is not None and (paths := differing(self._expected, now := self.digests())):
+            self._expected = now
+            why = (
+                "replicated state, and was changed outside ctx.update: all tasks of a process see that change, so the "
+                "result depends on the number of processes"
+            )
+            self._gaps.append(Gap(paths[0], why, "Make the change in an update, or undo it within the processor"))
+
+    # ---- snapshots ----
+
+    @property
+    def can_roll_back(self) -> bool:
+        """Whether `load` can still restore the object."""
+        return self._state.can_roll_back
+
+    def digests(self) -> dict[str, int]:
+        """Return a checksum of each value, by path."""
+        return self._state.digests()
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size of the object when it was last saved."""
+        return self._state.last_sizes
+
+    def save(self) -> ObjectParts:
+        """Return the state. All tasks get the same parts until the next update, so these are stored once."""
+        if self._saved is None:
+            with self._explained():
+                saved = self._state.to_parts(frozenset(), is_readable=self._config.checkpoint is not None)
+            self._saved = saved._replace(shared=range(len(saved.parts)))
+        return self._saved
+
+    def adopt(self, kept: Collection[TaskId]) -> None:
+        """Enter a generation in which only some of the tasks that refer to the object go on."""
+        self._attributes = {task: attributes for task, attributes in self._attributes.items() if task in kept}
+        self._is_restored, self._last_update = False, None
+
+    def load(self, parts: Sequence[Stored]) -> None:
+        """Restore the object from the snapshot of a task, unless that of another task has done so."""
+        if not self._is_restored:
+            self._saved = self._expected = None
+            with self._explained():
+                self._state.from_parts(parts)
+            self._replace(self._state.variables[self.id.name])
+            self._is_restored = True
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except Unkeepable as error:
+            raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {error}") from error
+
+
+def replicated_of(framework: Framework) -> list[ReplicatedObject]:
+    """Return the replicated objects that a task has asked for."""
+    return cast("list[ReplicatedObject]", list(framework.replicated_states.values()))

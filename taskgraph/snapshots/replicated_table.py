@@ -1,0 +1,70 @@
+"""The replicated objects of one rank: when they are built, and which of them outlast a generation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.protocol.agreement import not_replicated
+from taskgraph.protocol.messages import Restore
+from taskgraph.snapshots.replica import Replica
+from taskgraph.tasks.framework import FindReplicated, ReplicatedState
+
+
+class ReplicatedTable:
+    """The objects by their ids. `make` builds a new one.
+
+    Attributes
+    ----------
+    in_use
+        The objects of the tasks that this rank runs. It may have others for its backups, which no update changes.
+    """
+
+    def __init__(self, make: FindReplicated) -> None:
+        self._make = make
+        self._states: dict[ReplicatedId, ReplicatedState] = {}
+        self.in_use: list[ReplicatedId] = []
+
+    def __getitem__(self, replicated: ReplicatedId) -> ReplicatedState:
+        return self._states[replicated]
+
+    def find(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        """Return an object, and build it if this rank has none."""
+        if replicated not in self._states:
+            self._states[replicated] = self._make(replicated, build)
+        return self._states[replicated]
+
+    def clear(self) -> None:
+        """Drop all objects."""
+        self._states.clear()
+
+    def adopt(self, restore: Restore, kept: Mapping[TaskId, Replica]) -> dict[TaskId, Replica]:
+        """Drop the objects that a generation cannot use. Return those of the kept tasks that refer to none of them."""
+        restored = [snapshot.task for snapshot in restore.snapshots]
+        from_scratch = restore.rebuild if restore.checkpoint is None else ()
+
+        def is_usable(state: ReplicatedState) -> bool:
+            has = state.id.group.__contains__
+            if any(map(has, restored)):
+                return state.can_roll_back
+            return state.can_roll_back and any(map(has, (*kept, *restore.rebuild))) and not any(map(has, from_scratch))
+
+        self._states = {replicated: state for replicated, state in self._states.items() if is_usable(state)}
+        usable = {
+            task: replica
+            for task, replica in kept.items()
+            if all(state.id in self._states for state in replica.framework.replicated_states.values())
+        }
+        for state in self._states.values():
+            state.adopt(usable)
+        return usable
+
+    def note_primaries(self, primaries: Sequence[Replica]) -> None:
+        """Take note of the tasks that this rank runs. Raises UsageError if one lacks the object of its group."""
+        states = (state for replica in primaries for state in replica.framework.replicated_states.values())
+        self.in_use = list(dict.fromkeys(state.id for state in states))
+        for replicated in self.in_use:
+            for replica in primaries:
+                own = replica.framework.replicated_states.get(replicated.name)
+                if replica.id in replicated.group and own is not self._states[replicated]:
+                    raise not_replicated(replica.id, replicated)
