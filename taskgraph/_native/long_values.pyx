@@ -15,7 +15,7 @@ from functools import partial
 import numpy as np
 
 from taskgraph.tasks.leaves import PackedLeaf
-from taskgraph.tasks.pieces import copy_pieces, reduce_scatter
+from taskgraph.tasks.pieces import OwnRows, copy_pieces, reduce_scatter
 
 cdef enum:
     ALIGNMENT = 64          # of each frame, as PyTorch aligns its tensors
@@ -42,12 +42,15 @@ cdef class LongValues:
             combine = combiner.ufunc if isinstance(kind, np.dtype) else kind.add
             mine = {subtree: of_part.pop(kind) for subtree, of_part in of_parts.items()}
             owned, piece = yield from _within(number, reduce_scatter(plan, size, mine, combine, send))
-            flat = flats[kind] = empty_flat(kind, size)
-            if piece is not None:
-                flat[owned] = piece
             wanted = self.wanted(id, outline, kind, size)
             key = size, None if wanted is None else tuple([tuple(spans) for spans in wanted.values()])
             rounds = self.rounds_for(key, partial(plan.returning, size, wanted))
+            if id.pattern.divides and wanted is not None and type(outline) is PackedLeaf and len(outline.shape) > 1:
+                if not any([one.sends or one.receives for one in rounds]):
+                    return _rows(outline, wanted[plan.own], owned.start, piece)
+            flat = flats[kind] = empty_flat(kind, size)
+            if piece is not None:
+                flat[owned] = piece
             yield from _within(number, copy_pieces(rounds, plan.own, flat, send))
         return unpacked(outline, flats)
 
@@ -105,6 +108,13 @@ cdef class LongValues:
                 self.rounds.clear()
             self.rounds[key] = make()
         return self.rounds[key]
+
+
+def _rows(outline, spans, first, piece):
+    """Return the rows that a process wants, which are the very items that it has combined from `first` on."""
+    kind, shape, order = outline
+    row = PackedLeaf(kind, shape[1:], tuple([axis - 1 for axis in order[1:]]))
+    return OwnRows({start // (stop - start): unpacked(row, {kind: piece[start - first:]}) for start, stop in spans})
 
 
 def _send_within(Conversation conversation, number, process, tuple label, piece):

@@ -35,12 +35,12 @@ from taskgraph.errors import GraphError
 from taskgraph.ids import tasks_as_text
 from taskgraph.tasks.collective import checked_items
 from taskgraph.tasks.leaves import Mismatch
-from taskgraph.tasks.pieces import MIXED, Announcement, Outline
+from taskgraph.tasks.pieces import MIXED, Announcement, Outline, OwnRows
 
 cnp.import_array()
 
 cdef enum:
-    LEAST_PROCESSES = 3         # two ranks send each value once anyway
+    LEAST_PROCESSES = 3         # two ranks send each value once anyway, unless each needs only its rows
     LEAST_ANNOUNCED = 1024      # the announcement of a shorter value would save little
     VERDICT = -1                # the first number of a label
 
@@ -102,7 +102,7 @@ cdef class TreeCollective(Collective):
         self.leaves = {task: self.parts[index] for task, index in plan.leaves.items()}
         self.reader_keys = [key_of(key, IN_END, task) for task in plan.readers]
         self.withheld, self.replaced, self.frames = {}, [], {}
-        if routes is not None and plan.processes >= LEAST_PROCESSES:
+        if routes is not None and plan.processes >= (2 if self.scatters else LEAST_PROCESSES):
             self.outlines = self.combiner is not None
             if id.pattern.joins != "op" and id.pattern.gets == "group":
                 self.announced_bytes = max(LONG_BYTES // len(id.sources), LEAST_ANNOUNCED)
@@ -355,7 +355,9 @@ cdef class TreeCollective(Collective):
             part = self.parts[index]
             parts[part.start, part.end] = value
         result = yield from self.long_values.reduce(self.id, self.combiner, verdict.value, parts)
-        if self.reader_keys:
+        if type(result) is OwnRows and len(result) == 1:
+            self.deliver(result.popitem()[1], OWNED, self.reader_keys)
+        elif self.reader_keys:
             self.hand_out(result, SHARED)
 
     def _pass_verdict_down(self, indices, verdict):

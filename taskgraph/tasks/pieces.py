@@ -56,6 +56,10 @@ MIXED = Outline(None)
 """Stands in for a part whose halves have different forms, or of which only one is long."""
 
 
+class OwnRows(dict[int, Any]):
+    """The result of a reduce-scatter: only the rows of this process, by number, in memory that nothing else uses."""
+
+
 def is_short(value: Any, levels: int = 2) -> bool:
     """Return True if a glance shows that a value is small."""
     if type(value) in (list, tuple, dict):
