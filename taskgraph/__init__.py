@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from taskgraph.tasks.context import Context
     from taskgraph.tasks.framework import Framework
     from taskgraph.tasks.task import Task
+    from taskgraph.training.trainer import Trainer
 
 __all__ = [
     "CollectiveChannel",
@@ -47,6 +48,7 @@ __all__ = [
     "Task",
     "TaskBuilder",
     "TaskgraphError",
+    "Trainer",
     "UsageError",
     "__version__",
     "adapters",
@@ -90,6 +92,7 @@ _LOADED_ON_USE = {
     "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
     "taskgraph.run_loop.comm.communicator": ("Comm",),
     "taskgraph.run_loop.api": ("run",),
+    "taskgraph.training.trainer": ("Trainer",),
     "taskgraph.testing": ("testing",),
     "taskgraph.adapters": ("adapters",),
 }

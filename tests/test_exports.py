@@ -24,6 +24,7 @@ PUBLIC = {
     "Task",
     "TaskBuilder",
     "TaskgraphError",
+    "Trainer",
     "UsageError",
     "__version__",
     "adapters",

@@ -50,7 +50,7 @@ LAYERS = (
     ("outputs",),
     ("adapters",),
     ("graph", "steps_loop", "run_loop"),
-    ("testing",),
+    ("testing", "training"),
     ("doctor", "report"),
     ("cli",),
     ("__main__",),
@@ -262,6 +262,12 @@ def test_our_adapters_use_only_what_is_public():
         for module, name in named(path)
         if module.startswith("taskgraph") and ".adapters.libraries." not in module and name not in public
     ]
+
+
+def test_the_trainer_uses_only_what_is_public():
+    used = {pair for path in (PACKAGE / "training").glob("*.py") for pair in named(path)}
+    ours = {name for module, name in used if module.startswith("taskgraph") and ".training." not in module}
+    assert ours - set(taskgraph.__all__) == {"from_environment"}  # to let a variable override its default
 
 
 def test_each_library_on_the_page_has_an_adapter():

@@ -27,6 +27,7 @@ from taskgraph.state.attributes import ATOMS
 from taskgraph.state.contents import Cache
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.cpython.bytecode import names_of, occurrences
+from taskgraph.state.entries import is_our_module
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
 
@@ -175,7 +176,7 @@ class CarriedValues:
             self._stale[name] = set()
         elif (load := (name, frame.f_code, frame.f_lasti)) not in self._seen_loads:
             self._seen_loads.add(load)  # each epoch may use one part of an object, while another part stays watched
-            if not frame.f_globals.get("__name__", "").startswith("taskgraph."):
+            if not is_our_module(frame.f_globals.get("__name__", "")):
                 began = time.thread_time()
                 self._on_load(name, frame)
                 self._on_news(self._id, time.thread_time() - began)

@@ -146,7 +146,12 @@ def is_ours(value: object) -> bool:
 
     The type of an array of ctypes names the module that has made it first, which may be our unpickler.
     """
-    return type(value).__module__.startswith("taskgraph.") and not isinstance(value, Missing | ctypes.Array)
+    return is_our_module(type(value).__module__) and not isinstance(value, Missing | ctypes.Array)
+
+
+def is_our_module(name: str) -> bool:
+    """Return whether a module is part of the framework. The trainer is a program like those of users."""
+    return name.startswith("taskgraph.") and not name.startswith("taskgraph.training.")
 
 
 class Missing:
