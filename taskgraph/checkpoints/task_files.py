@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from taskgraph.checkpoints.beginning import differences
-from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Head, Part, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.blocks import Memory
+from taskgraph.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
+from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Head, describe, memory_of, parts_of_file
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Manifest, Name, few, template_of
 from taskgraph.snapshots.notes import committed_called_of
 from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.snapshots.shared_parts import contents_of
+from taskgraph.snapshots.slot_file import Form
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.system.once import is_first_on_host
 from taskgraph.tasks.framework import LARGE_STATE, SavedParts
+from taskgraph.tasks.on_commit import CALLS
 
 log = logging.getLogger(__name__)
 
@@ -30,20 +36,42 @@ class TaskFiles:
     ----------
     num_tasks
         Number of tasks in the job.
+
+    Attributes
+    ----------
+    handed_over
+        The snapshots that a relaunch has brought from other hosts, while they are in no slot yet.
     """
 
     def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int) -> None:
         self._store = store
         self._slots = slots
         self._num_tasks = num_tasks
-        self._parts: dict[TaskId, tuple[Part, ...]] = {}
-        self._began: dict[TaskId, Mapping[str, int]] = {}
+        self._declared: dict[TaskId, TaskDescription] = {}
+        self._kept: dict[tuple[TaskId, int], TaskDescription] = {}
+        self.handed_over: Mapping[TaskId, HandedOver] = {}
         self._reader = CheckpointReader(store, num_tasks)
 
     def declare(self, replica: Replica) -> None:
         """Remember the names and types of a task's protected state: its snapshots do not contain them."""
-        self._parts[replica.id] = describe(replica.state)
-        self._began[replica.id] = dict(replica.began)
+        self._declared[replica.id] = TaskDescription.of(replica)
+
+    def describe(self, tasks: Iterable[TaskId]) -> bytes:
+        """Return the encoded descriptions of tasks that have been declared."""
+        return encode_descriptions(self._declared[task] for task in tasks)
+
+    def _description(self, task: TaskId, form: int) -> TaskDescription:
+        """Return the description that fits a snapshot. Here `init` may have failed, or protected other state."""
+        declared = self._declared.get(task)
+        if declared is not None and declared.form == form:
+            return declared
+        if form == Form.of({CALLS: None}).digest:  # no part has a name, as in a loop
+            return TaskDescription(task, form)
+        if (task, form) not in self._kept:
+            self._kept = kept_descriptions(self._slots.path)
+        if (task, form) not in self._kept:
+            raise CheckpointError(f"this host does not know the names of the state of task {task}")
+        return self._kept[task, form]
 
     def prepare(self, name: Name) -> None:
         """Get ready to write files of a checkpoint."""
@@ -51,7 +79,7 @@ class TaskFiles:
 
     def are_whole(self, boundary: Epoch, tasks: Iterable[TaskId]) -> bool:
         """Return True if the host has a complete snapshot of each task at a boundary."""
-        return all(self._slots.find(task, boundary) is not None for task in tasks)
+        return all(task in self.handed_over or self._slots.find(task, boundary) is not None for task in tasks)
 
     def write(
         self,
@@ -94,6 +122,11 @@ class TaskFiles:
         return write_tasks(self._store, name, files, base, Neighbors(of_host, self._slots.path) if of_host else None)
 
     def _file(self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool) -> TaskFile | None:
+        if (handed := self.handed_over.get(task)) is not None and not generations_before(name.generation):
+            description = self._description(task, handed.form)
+            return TaskFile(
+                *self._content(name, description, handed.parts, handed.committed_called, 0, final), may_go_on
+            )
         slots = self._slots
         held = slots.find(task, name.boundary)  # of any generation: an earlier one wrote the snapshots resumed from
         found = Refusal.GONE if held is None else contents_of(slots, held)
@@ -101,22 +134,35 @@ class TaskFiles:
             raise CheckpointError(f"the snapshot of task {task} in shared memory does not match its checksum")
         if held is None or isinstance(found, Refusal):
             return None
-        kept, contents = parts_of_file(self._parts.get(task, ()), found.parts, final=final)
+        description, made = self._description(task, held.form), slots.table.calls_done(held.slot)
+        head, contents = self._content(name, description, found.parts, committed_called_of(held.note), made, final)
+        # A complete slot is never written to. So if it is still complete after the read, the verified data was read.
+        return TaskFile(head, contents, lambda: may_go_on() and found.are_valid(slots))
+
+    def _content(
+        self,
+        name: Name,
+        description: TaskDescription,
+        parts: Sequence[Memory],
+        delivered: Epoch,
+        made: int,
+        final: bool,
+    ) -> tuple[Head, list[Memory]]:
+        kept, contents = parts_of_file(description.parts, parts, final=final)
         head = Head(
             job=self._store.job,
             num_tasks=self._num_tasks,
-            task=task,
+            task=description.task,
             boundary=name.boundary,
             run=name.run,
             generation=name.generation,
-            delivered=name.boundary if final else committed_called_of(held.note),
-            made=slots.table.calls_done(held.slot),
+            delivered=name.boundary if final else delivered,
+            made=made,
             parts=kept,
             lengths=tuple(map(len, contents)),
-            began=tuple(self._began.get(task, {}).items()),
+            began=description.began,
         )
-        # A complete slot is never written to. So if it is still complete after the read, the verified data was read.
-        return TaskFile(head, contents, lambda: may_go_on() and found.are_valid(slots))
+        return head, contents
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
         """Restore a task from a checkpoint, like `CheckpointReader`."""

@@ -89,6 +89,8 @@ class CheckpointThread:
         self._news = threading.Event()
         self._decision: Decision | None = None
         self._history: History = {}
+        self._restoring: tuple[Decision, History] | None = None
+        self._save_generation = -1
         self._requested: CheckpointWanted | None = None
         self._wanted: CheckpointWanted | None = None
         self._written: CheckpointWanted | None = None
@@ -127,16 +129,30 @@ class CheckpointThread:
         self._signals.open()
         self._thread.start()
 
+    def restoring(self, decision: Decision, history: History) -> None:
+        """Note that the rank builds its tasks. If that fails on any rank, the snapshots are written without them."""
+        with self._changing:
+            self._restoring = decision, history
+            self._adopt_to_save()
+
+    def _adopt_to_save(self) -> None:
+        if self._restoring is not None and self._restoring[0].generation == self._save_generation:
+            self._enter(*self._restoring)
+
     def adopted(self, decision: Decision, history: History) -> None:
         """Note that the rank has adopted a generation. Requests of earlier generations are void."""
         self._rounds.gate.entered()
         with self._changing:
-            self._decision, self._history = decision, history
-            requested = self._requested
-            is_current = requested is not None and requested.generation == decision.generation
-            self._want(requested if is_current else first_wanted(decision, self._config))
+            self._restoring = None
+            self._enter(decision, history)
         if self._is_root:
             self._heartbeat.mark_begun()
+
+    def _enter(self, decision: Decision, history: History) -> None:
+        self._decision, self._history = decision, history
+        requested = self._requested
+        is_current = requested is not None and requested.generation == decision.generation
+        self._want(requested if is_current else first_wanted(decision, self._config))
         self._news.set()
 
     def amend_stops(self, amend: Amend) -> None:
@@ -177,10 +193,12 @@ class CheckpointThread:
             What the user has to know of the checkpoint. None: there was nothing to save.
         """
         commit_point, _ = self._commits.read()
-        boundary = self._rounds.gate.last
-        if self._decision is None or boundary is None or commit_point.end_boundary >= 0:
+        decision, boundary = self._decision, self._rounds.gate.last
+        if self._restoring is not None:
+            decision, boundary = self._restoring[0], self._restoring[0].boundary
+        if decision is None or boundary is None or commit_point.end_boundary >= 0:
             return None
-        asked = SaveRequested(max(boundary, commit_point.safe), self._decision.generation)
+        asked = SaveRequested(max(boundary, commit_point.safe), decision.generation)
         if asked.boundary == 0:
             return None
         write = etcd_keys.request_save(asked)
@@ -248,7 +266,12 @@ class CheckpointThread:
             case CheckpointFailed():
                 self._failed = event
                 self._reports.append(event)
-            case StopRequested() | SaveRequested():
+            case SaveRequested():
+                with self._changing:
+                    self._save_generation = event.generation
+                    self._adopt_to_save()
+                self._reports.append(event)
+            case StopRequested():
                 self._reports.append(event)
         self._news.set()
 
@@ -293,7 +316,7 @@ class CheckpointThread:
             if self._is_asked:
                 self._is_asked = False
                 self._rounds.hurry()
-            while self._reports:
+            while self._reports and self._save_generation <= decision.generation:  # else a request would be dropped
                 self._rounds.on_report(self._reports.popleft())
             wait_s = min(wait_s, self._rounds.run_once(decision, history, self._commits.read()[0]))
         if wanted is not None and wanted != self._written:

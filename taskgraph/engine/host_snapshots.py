@@ -10,6 +10,7 @@ from typing import Any
 from taskgraph._native.committer import Committer
 from taskgraph._native.slots import SHARED
 from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.checkpoints.descriptions import keep_descriptions
 from taskgraph.checkpoints.file import memory_of
 from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.errors import EpochAborted, TaskgraphError
@@ -59,6 +60,7 @@ class HostSnapshots:
         self._line = commits.line(index)
         self._checkpoints = checkpoints
         self._snapshot_writers: dict[TaskId, SnapshotWriter] = {}
+        self._copy_writers: dict[TaskId, SlotWriter] = {}
         self._taken: defaultdict[TaskId, dict[tuple[Epoch, Generation], WrittenSnapshot]] = defaultdict(dict)
         self._resumed: dict[TaskId, StoredSnapshot] = {}
         self._generation: Generation = 0
@@ -90,6 +92,14 @@ class HostSnapshots:
         if self._checkpoints is not None:
             self._checkpoints.declare(replica)
 
+    def describe(self, tasks: Iterable[TaskId]) -> bytes:
+        """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
+        return b"" if self._checkpoints is None else self._checkpoints.describe(tasks)
+
+    def keep_descriptions(self, encoded: bytes) -> None:
+        """Keep the result of `describe` beside the snapshots."""
+        keep_descriptions(self._slots.path, encoded)
+
     def release(self, task: TaskId) -> None:
         """Give up the memory for the snapshots of a task. Complete ones stay until a commit frees them."""
         before = self._snapshot_writers.pop(task, None)
@@ -106,6 +116,7 @@ class HostSnapshots:
         self._generation = generation
         self._resumed.clear()
         self._taken.clear()
+        self._copy_writers = {}
         self._slots.begin_generation(generation, tuple(sorted(history.items())))
         for snapshot in self._slots.inventory():
             if not in_current_history(snapshot.boundary, snapshot.generation, history):
@@ -156,8 +167,12 @@ class HostSnapshots:
         return writers if all(writer.generation == self._generation for writer in writers) else None
 
     def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
-        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one."""
-        return {task: self._snapshot_writers[task].writer for task in tasks}
+        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one.
+
+        Those of tasks that are not built are added to the result when their first copy arrives.
+        """
+        self._copy_writers.update((task, self._snapshot_writers[task].writer) for task in tasks)
+        return self._copy_writers
 
     def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
         """Restore a task from a slot. Return the epoch up to which ``committed`` had been called.
@@ -257,7 +272,11 @@ class HostSnapshots:
             The generation is over.
         """
         snapshot = copy.snapshot
+        if snapshot.task not in self._snapshot_writers:
+            form = Form.opaque(copy.head.form)
+            self._snapshot_writers[snapshot.task] = SnapshotWriter(self._slots, snapshot.task, form, at_once=False)
         writer = self._snapshot_writers[snapshot.task]
+        self._copy_writers[snapshot.task] = writer.writer
         stored = writer.apply(copy.head, copy.blocks, self._generation)
         if stored in (Refusal.NO_BASE, Refusal.DAMAGED):
             return False

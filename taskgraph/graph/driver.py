@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from pathlib import PurePath
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
@@ -41,6 +43,11 @@ class DriverVariables:
                     todo += ((path + label, part) for label, part in islice(_parts_of(value), _MAX_ITEMS))
         return found
 
+    def lists_of_files(self) -> dict[str, list[str]]:
+        """Return the lists of paths that the variables reach, such as the listing of a directory."""
+        objects: Iterable[tuple[str, Any]] = self.objects().values()
+        return {name: list(map(str, value)) for name, value in objects if _lists_files(value)}
+
     def digests(self) -> dict[str, Digests]:
         """Return the complete digests of each variable."""
         return TaskDigests(SimpleNamespace(**self._variables()), (), (), complete=True).of_all()
@@ -61,6 +68,12 @@ def changed_by_init(names: Iterable[str], purpose: str) -> Gap:
     """Return the finding that an additional call of `init` has changed some variables."""
     why = f"changed by init, which taskgraph has called a second time {purpose}"
     return Gap(listed(names), why, "A takeover calls init again too. If the result depends on it, change a copy")
+
+
+def _lists_files(value: Any) -> bool:
+    if type(value) not in (list, tuple) or not all(issubclass(type(item), str | PurePath) for item in value):
+        return False
+    return bool(value) and (os.path.exists(value[0]) or "://" in str(value[0]))
 
 
 def _parts_of(value: Any) -> Parts:

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
-from taskgraph.config import Placement, Resuming
+from taskgraph.checkpoints.inputs import describe
+from taskgraph.config import Inputs, Placement, Resuming
 from taskgraph.engine.site import conclude
 from taskgraph.errors import UsageError
 from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.beginning import choose_checkpoints
+from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
@@ -217,6 +219,11 @@ class _GraphDefinition(JobDefinition):
         module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
+
+    def identity(self) -> Inputs:
+        """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
+        files = DriverVariables(self._variables, self.build).lists_of_files()
+        return *super().identity(), *(entry for name, paths in files.items() for entry in describe(paths, name))
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""

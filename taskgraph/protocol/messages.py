@@ -73,6 +73,8 @@ class Topic(IntEnum):
     """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
     BEAT = 22
     """To all neighbors in the tree: a rank has finished an epoch of a long stride (`engine.worker.long_strides`)."""
+    DESCRIPTIONS = 23
+    """To a backup: what a checkpoint says of some tasks beyond their snapshots (`checkpoints.descriptions`)."""
     REPLICATES = 30
     """To a neighbor among the ranks with a replicated object: it must have that too (`agreement`)."""
     DIGESTS = 31
@@ -173,7 +175,7 @@ class Restore(NamedTuple):
     checkpoint
         The checkpoint that fills the tasks in `rebuild`; None: they keep the state that `init` gives them.
     backups
-        Tasks of which this rank is a backup. If it has no replica of one, `init` builds it.
+        Tasks of which this rank is a backup.
     """
 
     boundary: Epoch

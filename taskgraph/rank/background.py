@@ -31,6 +31,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, without_result
 from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
 from taskgraph.protocol.failover import Failover
+from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
@@ -232,10 +233,17 @@ class BackgroundThreads:
             reached = self._rank_status.reached(self._site.index)
             self.account.resumed(decision, time.time() if reached is None else reached[1])
         if self._checkpointing is not None:
-            newest = self.listener.decision(decision.generation - 1)
-            history = newest[1] if newest is not None else decision.history
-            upto = {generation: at for generation, at in history.items() if generation <= decision.generation}
-            self._checkpointing.adopted(decision, upto)
+            self._checkpointing.adopted(decision, self._history_up_to(decision))
+
+    def restoring(self, decision: Decision) -> None:
+        """Record that this rank begins to build the tasks that it takes over."""
+        if self._checkpointing is not None:
+            self._checkpointing.restoring(decision, self._history_up_to(decision))
+
+    def _history_up_to(self, decision: Decision) -> History:
+        newest = self.listener.decision(decision.generation - 1)
+        history = newest[1] if newest is not None else decision.history
+        return {generation: at for generation, at in history.items() if generation <= decision.generation}
 
     def recovered(self, recovered: Recovered) -> None:
         """Record what a recovery has cost."""

@@ -12,7 +12,7 @@ from functools import partial
 
 from taskgraph.checkpoints.gate import Gate
 from taskgraph.engine.sidecar.sidecar import Sidecar
-from taskgraph.errors import CoordinatorError, EpochAborted
+from taskgraph.errors import CoordinatorError, EpochAborted, GraphError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision
@@ -46,8 +46,8 @@ class RankControl:
         Ends the job through MPI, if the end can never be written to etcd.
     reached
         Returns the epoch that this rank entered last, and when.
-    adopted
-        Called once this rank has restored its state in a generation.
+    restoring, adopted
+        Called before and after this rank has restored its state in a generation.
     launcher_gone
         Returns True if the launcher of this rank has ended.
     gate
@@ -78,6 +78,7 @@ class RankControl:
         launcher_gone: Callable[[], bool],
         gate: Gate,
         must_write: Callable[[Generation], bool],
+        restoring: Callable[[Decision], None] = lambda decision: None,
         save: Callable[[Generation], str | None] = lambda generation: None,
         close_account: Callable[[JobPosition], Ledger] = lambda position: Ledger(),
         loss_of_files: Callable[[], Ending | None] = lambda: None,
@@ -93,7 +94,7 @@ class RankControl:
         self._observer = observer
         self._abort = abort
         self._reached = reached
-        self._adopted = adopted
+        self._restoring, self._adopted = restoring, adopted
         self._launcher_gone = launcher_gone
         self._gate = gate
         self.wants_snapshot = gate.wants
@@ -123,6 +124,10 @@ class RankControl:
             if decided is not None:
                 return decided
 
+    def restoring(self, decision: Decision) -> None:
+        """Record that this rank begins to build the tasks that it takes over."""
+        self._restoring(decision)
+
     def resumed(self, decision: Decision) -> None:
         """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
         self._decision = decision
@@ -141,7 +146,8 @@ class RankControl:
         if os.getpid() != self._process:
             exit_forked_child(error)
         ending = self._loss_of_files() or ending_of_error(error, self._rank, task, epoch)
-        if ending.task is not None and self._decision is not None:  # the check of a graph may name a task elsewhere
+        # The check of a graph may name a task elsewhere.
+        if isinstance(error, GraphError) and ending.task is not None and self._decision is not None:
             ending = replace(ending, rank=self._decision.layout.primary(ending.task))
         # If the terminal is closed together with the launcher, every `print` raises an error until the keeper kills
         # this rank.

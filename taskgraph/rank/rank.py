@@ -140,6 +140,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             if needs_threads and communicator.size > 1:
                 together(communicator, require_threads)
 
+            if attempt is not None and site.rank == site.machines.index(site.home):
+                attempt.defined(definition.identity())
             threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
             definition.agree(communicator)
             directory, inherited = prepare_host(communicator, definition.config, site)
@@ -376,6 +378,7 @@ def _worker(
         observer=observer,
         abort=partial(end_all_ranks, communicator),
         reached=partial(shared.rank_status.reached, site.index),
+        restoring=background.restoring,
         adopted=adopted,
         launcher_gone=lambda: not all(map(alive, launched_by)),
         gate=gate,
@@ -387,6 +390,8 @@ def _worker(
         on_finishing=background.finishing,
         on_beat=background.account.beat,
     )
+    if files is not None:
+        files.handed_over = handed_over
     snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
     worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control, handed_over)
     return worker, control

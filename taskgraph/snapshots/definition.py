@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
-from taskgraph.config import Config
+from taskgraph.config import Config, Inputs
 from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
-from taskgraph.protocol.checkpoints import Manifest
+from taskgraph.protocol.checkpoints import Manifest, inputs_of
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.stopping import epoch_at
 from taskgraph.protocol.summary import Summary
@@ -52,6 +52,11 @@ class JobDefinition:
         self.config, self.build = config, build
 
     # ---- the start ----
+
+    def identity(self) -> Inputs:
+        """Return what new ranks must have in common with these to take over from them."""
+        options = ((option, repr(getattr(self.config, option))) for option in ("name", "num_tasks", "epochs"))
+        return *options, *inputs_of(self.config)
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Settle with the other ranks, if there are any, how the job begins. This may replace `config`."""

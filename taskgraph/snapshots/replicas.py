@@ -27,6 +27,7 @@ from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.snapshots.shutdowns import Shutdowns
+from taskgraph.snapshots.takeover import any_overrides_became_backup, build_patiently, overrides_became_backup
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.framework import Framework
@@ -39,10 +40,11 @@ _Answer = TypeVar("_Answer")
 
 
 class HandedOver(NamedTuple):
-    """A snapshot from another host: its parts, and the epoch up to which ``committed`` had been called."""
+    """A snapshot from another host: its parts, the epoch up to which ``committed`` had been called, and its form."""
 
     parts: Sequence[bytearray]
     committed_called: Epoch
+    form: int
 
 
 def _copy_of(part: Any) -> bytearray:
@@ -66,6 +68,9 @@ def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
 
 class RestoreSource(Protocol):
     """The part of `SnapshotStore` from which tasks are restored."""
+
+    def admits(self, generation: Generation) -> bool:
+        """Return True if a generation may still change anything on this host."""
 
     def declare(self, replica: Replica) -> None:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
@@ -99,7 +104,7 @@ class Replicas:
     maker
         Makes channel ends and processors.
     handed_over
-        The snapshots that other hosts have sent for the tasks of this rank. Each is removed when it has been used.
+        The snapshots that other hosts have sent for the tasks of this rank. Emptied once all are restored.
 
     Attributes
     ----------
@@ -107,6 +112,8 @@ class Replicas:
         The tasks that this rank runs, by ascending id.
     bindings
         For each of these, the references that lead to its protected arrays; None if it has none.
+    unbuilt_bytes
+        The size of the last copies of the tasks of which this rank keeps only snapshots.
     has_calls
         True if an `on_commit` call waits for a commit.
     has_delays
@@ -132,6 +139,9 @@ class Replicas:
         self._maker = maker
         self._all: dict[TaskId, Replica] = {}
         self.primaries: list[Replica] = []
+        self._unbuilt: dict[TaskId, int] = {}  # with the size of the last copy
+        self.unbuilt_bytes = 0
+        self._generation: Generation = 0
         self._tasks: list[Task] = []
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
@@ -153,7 +163,7 @@ class Replicas:
     def adopt(self, restore: Restore, generation: Generation, snapshots: RestoreSource) -> dict[TaskId, Epoch]:
         """Adopt the layout of a generation.
 
-        Restores or rebuilds the tasks that this rank runs, builds those that it backs up, and drops all others.
+        Restores or rebuilds the tasks that this rank runs, prepares those that it backs up, and drops all others.
 
         Returns
         -------
@@ -162,6 +172,7 @@ class Replicas:
             called.
         """
         self.stop_audit()
+        self._generation = generation
         self.shutdowns.adopt(restore.boundary, {snapshot.task for snapshot in restore.snapshots})
         before = self.replicated.adopt(restore, self._kept(restore, snapshots))
         self._all, self.primaries = {}, []
@@ -181,7 +192,7 @@ class Replicas:
                 self._runner.caller = task
                 committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
                 self._runner.caller = None
-            elif (handed := self._handed_over.pop(task, None)) is not None:
+            elif (handed := self._handed_over.get(task)) is not None:
                 self._runner.caller = task
                 for array, part in zip(replica.arrays, handed.parts, strict=False):
                     array.ravel("K").view(np.uint8)[:] = np.frombuffer(part, np.uint8)
@@ -189,13 +200,8 @@ class Replicas:
                 self._runner.caller = None
                 committed_called[task] = handed.committed_called
             self._promote(replica, restore.boundary, generation)
-        for task in restore.backups:
-            known = before.get(task)
-            replica = self._all[task] = known or self._make(task, False, snapshots)
-            replica.framework.is_primary = False
-            replica.context = None
-            if known is None and generation:
-                self._call(replica, replica.task.became_backup)
+        self._adopt_backups(restore.backups, before, snapshots)
+        self._handed_over.clear()
         for task, late in self.shutdowns.late.items():
             self._all[task].calls.forget(late.calls_done)
         self._list_primaries()
@@ -203,11 +209,45 @@ class Replicas:
             self.next_audit = self._audit.begin(self.primaries, restore.boundary)
         return committed_called
 
+    def _adopt_backups(
+        self, tasks: Sequence[TaskId], built: Mapping[TaskId, Replica], snapshots: RestoreSource
+    ) -> None:
+        """Keep the backups that are built. Build new ones only at the start, when no epoch waits for that."""
+        sizes, self._unbuilt = self._unbuilt, {}
+        for task in tasks:
+            if task in built:
+                self._all[task] = built[task]
+            elif task in sizes or self._may_stay_unbuilt(task, snapshots):
+                self._unbuilt[task] = sizes.get(task, 0)
+                if task not in sizes:  # this rank may have run it
+                    snapshots.release(task)
+            else:
+                replica = self._all[task] = self._make(task, False, snapshots)
+                if self._generation:
+                    self._call(replica, replica.task.became_backup)
+        self.unbuilt_bytes = sum(self._unbuilt.values())
+
+    def note_copy(self, task: TaskId, nbytes: int) -> None:
+        """Take note of the size of a snapshot that this rank has received as a backup."""
+        if task in self._unbuilt:
+            self.unbuilt_bytes += nbytes - self._unbuilt[task]
+            self._unbuilt[task] = nbytes
+
+    def _may_stay_unbuilt(self, task: TaskId, snapshots: RestoreSource) -> bool:
+        config = self._definition.config
+        if not config.needs.composes_graphs or not (self._generation or config.lazy_backups):
+            return False
+        # The builder may be as slow as `init`, so it is not asked if the classes of the program's tasks tell.
+        sample = next(iter(self), None)
+        if sample is not None and not overrides_became_backup(sample.task) and not any_overrides_became_backup():
+            return True
+        return not overrides_became_backup(self._attempt(task, partial(self._definition.build, task), snapshots))
+
     def _kept(self, restore: Restore, snapshots: RestoreSource) -> dict[TaskId, Replica]:
         """Return the replicas that go on in a generation. A primary does not go on as a backup: that has not run."""
         running = {snapshot.task for snapshot in restore.snapshots}
         backups = frozenset(restore.backups)
-        for task in self._all.keys() - running - backups:
+        for task in {*self._all, *self._unbuilt} - running - backups:
             snapshots.release(task)
         return {
             task: replica
@@ -277,12 +317,20 @@ class Replicas:
 
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
         """Build a task and run its `init`, and reserve memory for its snapshots."""
-        self._runner.caller = task_id
         build = partial(self._build, task_id, is_primary)
-        replica = build() if self._audit is None else self._audit.build(build)
+        replica = self._attempt(task_id, build if self._audit is None else partial(self._audit.build, build), snapshots)
+        self._runner.caller = task_id
         snapshots.declare(replica)
         self._runner.caller = None
         return replica
+
+    def _attempt(self, task: TaskId, build: Callable[[], _Answer], snapshots: RestoreSource) -> _Answer:
+        """Call user code that builds a task. At the start of a job, a missing file is an error at once."""
+        self._runner.caller = task
+        is_current = partial(snapshots.admits, self._generation)
+        built = build_patiently(task, build, is_current) if self._generation else build()
+        self._runner.caller = None
+        return built
 
     def _build(self, task_id: TaskId, is_primary: bool) -> Replica:
         """Build a task and run its `init`.

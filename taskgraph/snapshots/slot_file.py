@@ -63,6 +63,11 @@ class Form:
         others = tuple([name for name in state if name not in arrays])
         return cls(tuple([array.nbytes for array in arrays.values()]), len(others), _digest(shapes, others), is_open)
 
+    @classmethod
+    def opaque(cls, digest: int) -> Form:
+        """Return the form of a task that this process has not built. It knows only the digest, from a copy."""
+        return cls((), 0, digest, is_open=True)
+
     def accepts(self, lengths: Sequence[int]) -> bool:
         """Return True if parts of these lengths can be a snapshot of this form."""
         more = len(lengths) - len(self.sizes) - self.variable

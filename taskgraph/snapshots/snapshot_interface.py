@@ -36,6 +36,12 @@ class SnapshotStore(Protocol):
     def declare(self, replica: Replica) -> None:
         """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
 
+    def describe(self, tasks: Iterable[TaskId]) -> bytes:
+        """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
+
+    def keep_descriptions(self, encoded: bytes) -> None:
+        """Keep the result of `describe` beside the snapshots."""
+
     def release(self, task: TaskId) -> None:
         """Give up the memory for the snapshots of a task."""
 
@@ -120,6 +126,13 @@ class NoSnapshots:
     def declare(self, replica: Replica) -> None:
         """Check that the task's state can be saved, so that the program also works in a job of several processes."""
         replica.parts()
+
+    def describe(self, tasks: Iterable[TaskId]) -> bytes:
+        """Return nothing."""
+        return b""
+
+    def keep_descriptions(self, encoded: bytes) -> None:
+        """Do nothing."""
 
     def release(self, task: TaskId) -> None:
         """Do nothing."""

@@ -133,7 +133,8 @@ class SnapshotWriter:
         if last is None:
             return
         lengths = self.pool.own[last.slot].blocks.lengths
-        if any(lengths[len(self.form.sizes) :]):
+        is_opaque = self.form.is_open and not self.form.variable  # then only the last part is known to be no array
+        if any(lengths[-1 if is_opaque else len(self.form.sizes) :]):
             return
         slots = [(index, own.blocks) for index, own in self.pool.own.items() if own.blocks.fits(lengths)]
         parts: list[Part] | None = None if arrays is None else [*arrays, *[b""] * self.form.variable]

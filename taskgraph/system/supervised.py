@@ -127,6 +127,10 @@ class SupervisedAttempt:
         """Record that a rank has started."""
         self._write("reached", "")
 
+    def defined(self, identity: Iterable[tuple[str, str]]) -> None:
+        """Record which job the program has defined."""
+        self._write("defined", json.dumps(dict(identity)))
+
     def resumed(self, boundary: Epoch, why: str) -> None:
         """Record at which boundary this attempt resumed, and why there."""
         self._write("resumed", json.dumps([boundary, why]))

@@ -27,6 +27,9 @@ class Control(Protocol):
         JobEnded
         """
 
+    def restoring(self, decision: Decision) -> None:
+        """Note that this rank begins to build the tasks that it takes over. That may take long, or fail."""
+
     def resumed(self, decision: Decision) -> None:
         """Note that this rank has adopted a generation and restored its state."""
 
@@ -90,6 +93,9 @@ class NoControl:
     def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
         """Raise JobEnded: without generations, only the failure of another rank leads here."""
         raise JobEnded(Ending(status=1, message="another rank has failed"))
+
+    def restoring(self, decision: Decision) -> None:
+        """Do nothing."""
 
     def resumed(self, decision: Decision) -> None:
         """Do nothing."""

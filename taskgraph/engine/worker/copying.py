@@ -10,8 +10,9 @@ from taskgraph._native.bundles import bundled, unbundled
 from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.shared_copies import SharedCopies
-from taskgraph.ids import Epoch, Rank
+from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import messages as do
+from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.messages import Copy, RankActions, Topic
 from taskgraph.record.activity import counts_as
@@ -70,6 +71,19 @@ class Copying:
         return self._saving_s + (writing_ns + storing_ns) / 1e9
 
     # ---- as a primary ----
+
+    def describe_tasks(self, decision: Decision) -> None:
+        """Leave the descriptions of this rank's tasks on each host that will have their snapshots."""
+        tasks = [replica.id for replica in self._replicas.primaries]
+        if self._transport is None or not tasks or not (encoded := self._snapshots.describe(tasks)):
+            return
+        self._snapshots.keep_descriptions(encoded)
+        by_backup: dict[Rank, list[TaskId]] = {}
+        for task in tasks:
+            for backup in decision.layout.replicas[task][1:]:
+                by_backup.setdefault(backup, []).append(task)
+        for backup, backed_up in by_backup.items():
+            self._transport.send_control(backup, Topic.DESCRIPTIONS, 0, self._snapshots.describe(backed_up))
 
     @counts_as("saving")
     def digest_replicas(self, action: do.DigestReplicas) -> RankActions:
@@ -194,6 +208,7 @@ class Copying:
         trace.reached("replicate.arrived")
         began = time.monotonic()
         is_stored = self._snapshots.store(arrived)
+        self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
         if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
             self._saving_s += time.monotonic() - began
         if is_stored:

@@ -440,7 +440,12 @@ class Worker:
         if not self._decision.is_first:
             trace.reached("recovery.adopted")
         began = time.monotonic()
+        calls_init = self._definition.config.needs.composes_graphs
+        if calls_init and self._member.generation:
+            self._control.restoring(self._decision)
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
+        if calls_init:
+            self._copying.describe_tasks(self._decision)
 
         # A snapshot contains the calls of `on_commit` that were pending when it was taken. Some have been made since.
         for task, calls_done in self._decision.calls_done:
@@ -534,6 +539,9 @@ class Worker:
             self._results.receive(data)
             # Always queued: passing them on may wait, and this is called within a wait.
             self._inbox.queue.append((self._on_results, ()))
+            return
+        if kind is Topic.DESCRIPTIONS:
+            self._snapshots.keep_descriptions(data)
             return
         if kind is Topic.WARNING:
             self._warnings.receive(data)

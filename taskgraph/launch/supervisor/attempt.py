@@ -97,6 +97,11 @@ class Attempt(SupervisedAttempt):
         """Whether all ranks of an attempt that is held have started."""
         return self._file("ready").exists()
 
+    @property
+    def identity(self) -> tuple[tuple[str, str], ...]:
+        """The job that the program has defined (`JobDefinition.identity`)."""
+        return tuple(json.loads(read_note(self._file("defined")) or "{}").items())
+
     def release(self) -> None:
         """Let an attempt that is held go on."""
         self._file("held").unlink()

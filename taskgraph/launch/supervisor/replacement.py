@@ -1,7 +1,7 @@
 """Bring a job that runs on too few processes back to its strength, by another launch.
 
 The new launcher starts while the old ranks compute, and its ranks wait before they touch the job's state. Then the old
-ranks end at their next boundary. So a launch that fails costs the job nothing.
+ranks end at their next boundary. So a launch that fails, or that defines another job, costs the job nothing.
 """
 
 from __future__ import annotations
@@ -73,6 +73,10 @@ class Replacement:
             self._consider(pulse, launch_s)
         if self.successor is not None and not self.successor.attempt.is_ready:
             self._watch_start(self.successor, launch_s)
+        elif self.successor is not None and (differing := _differences(self._running, self.successor)):
+            self._say(f"the new ranks have defined another job: {differing}. The job continues on its old ranks")
+            self.cancel()
+            self._try_at = math.inf
         elif self.plan is not None:
             self.is_requested = requests.send(self._running.attempt, etcd_keys.ask_for(etcd_keys.JobRequest.PAUSE))
 
@@ -146,6 +150,15 @@ class Replacement:
             self._say(f"the new ranks {how}; the job continues as it is, and tries again in {_rough(self._retry_s)}")
             self.cancel()
             self._try_at, self._retry_s = time.monotonic() + self._retry_s, 2 * self._retry_s
+
+
+def _differences(old: Running, new: Running) -> str:
+    before, now = old.attempt.identity, new.attempt.identity
+    if before == now:
+        return ""
+    from taskgraph.checkpoints.inputs import differences  # it imports NumPy, which a supervisor does not need otherwise
+
+    return "; ".join(differences(before, now)[:5])
 
 
 def _ends_in(pulse: Pulse, seconds: float) -> bool:

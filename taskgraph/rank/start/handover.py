@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from taskgraph.checkpoints.descriptions import encode_descriptions, keep_descriptions, kept_descriptions
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.decision import Decision
@@ -31,16 +32,21 @@ def hand_over(
     large, rank, slots = pkl5.Intracomm(communicator), communicator.rank, SlotDir.open(directory.slots)
     # A rank that waited for its receiver would hold up its own sender, and so on through the whole job.
     own = [task for task, sender in senders.items() if sender == rank]
-    sends = [large.isend(_read(slots, decision, task), decision.layout.primary(task)) for task in own]
+    kept, sends = kept_descriptions(slots.path) if own else {}, []
+    for task in own:
+        handed = _read(slots, decision, task)
+        sends.append(large.isend((handed, kept.get((task, handed.form))), decision.layout.primary(task)))
     received = {
         task: large.recv(source=senders[task]) for task in decision.layout.primaries_of(rank) if task in senders
     }
     pkl5.Request.waitall(sends)
+    if descriptions := [description for _, description in received.values() if description is not None]:
+        keep_descriptions(slots.path, encode_descriptions(descriptions))
     if rank == min(decision.ranks_of[decision.host_of[rank]]):
         for snapshot in slots.inventory():
             if snapshot.boundary < decision.safe:
                 slots.free(snapshot, decision.generation)
-    return decision, received
+    return decision, {task: handed for task, (handed, _) in received.items()}
 
 
 def _read(slots: SlotDir, decision: Decision, task: TaskId) -> HandedOver:
@@ -48,5 +54,5 @@ def _read(slots: SlotDir, decision: Decision, task: TaskId) -> HandedOver:
         counts = in_current_history(found.boundary, found.generation, decision.history)
         contents = contents_of(slots, found) if counts and found.boundary == decision.boundary else Refusal.GONE
         if not isinstance(contents, Refusal) and not isinstance(parts := contents.copies(slots), Refusal):
-            return HandedOver(parts, committed_called_of(found.note))
+            return HandedOver(parts, committed_called_of(found.note), found.form)
     raise TaskgraphError(f"the snapshot of task {task} at boundary {decision.boundary} is gone from its host")
