@@ -70,6 +70,7 @@ cdef class _Repeats:
     cdef public dict _inbound
     cdef public dict _outbound
     cdef public dict _known
+    cdef public object _log
     cdef object generators      # None until the task uses `rng`
 
     def __cinit__(self):
@@ -85,6 +86,10 @@ cdef class _Repeats:
                 self.generators = EpochGenerators(self._seed, self._task)
             self._rng = self.generators.of_epoch(self.epoch)
         return self._rng
+
+    def log(self, /, **numbers):
+        """Record numbers for this epoch, as in ``ctx.log(loss=0.3)``."""
+        self._log.add(self.epoch, numbers)
 
     def neighbors(self, linkage):
         """Return the ids of the tasks that `linkage` connects this task to in this epoch."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from taskgraph.record.words import counted
-from taskgraph.tasks.log_file import HEADER, CsvLog
+from taskgraph.snapshots.log_file import HEADER, CsvLog
 
 
 @click.command()

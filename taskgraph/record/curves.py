@@ -14,40 +14,9 @@ from taskgraph.record.bounds import CURVE_POINTS, CURVES
 from taskgraph.record.model import Curve, CurvePoint
 
 
-class Series:
-    """The values that the tasks of one rank log under one name. Another thread may call `points`."""
-
-    def __init__(self) -> None:
-        self._shift = 0
-        self._sums: dict[int, tuple[Epoch, float, int]] = {}  # by interval: its first epoch, a total and a count
-        self._newest: tuple[Epoch, float, int] | None = None
-
-    def add(self, epoch: Epoch, value: float) -> None:
-        """Add a value. The tasks of a loop may be at different steps, so the epochs need not ascend."""
-        newest = self._newest
-        if newest is None or epoch > newest[0]:
-            self._newest = epoch, value, 1
-        elif epoch == newest[0]:
-            self._newest = epoch, newest[1] + value, newest[2] + 1
-        interval = epoch >> self._shift
-        first = self._sums.get(interval)
-        if first is None or epoch < first[0]:
-            self._sums[interval] = epoch, value, 1
-            while len(self._sums) > CURVE_POINTS:
-                self._shift += 1
-                self._sums = {one[0] >> self._shift: one for one in sorted(self._sums.values(), reverse=True)}
-        elif epoch == first[0]:
-            self._sums[interval] = epoch, first[1] + value, first[2] + 1
-
-    def rewind(self, epoch: Epoch) -> None:
-        """Drop the values from an epoch on, because it is repeated."""
-        self._sums = {interval: one for interval, one in self._sums.items() if one[0] < epoch}
-        self._newest = None
-
-    def points(self, *, only_newest: bool = False) -> tuple[CurvePoint, ...]:
-        """Return the points of the curve."""
-        sums = [self._newest] if only_newest else [*self._sums.copy().values(), self._newest]
-        return _thinned({one[0]: _point(*one) for one in sums if one is not None})
+def curve_of(name: str, sums: Iterable[tuple[Epoch, float, int]]) -> Curve:
+    """Return a curve, given some epochs with the total and the number of their values."""
+    return Curve(name, _thinned({one[0]: _point(*one) for one in sums}))
 
 
 def averaged(curves: Iterable[Curve]) -> tuple[Curve, ...]:

@@ -45,6 +45,7 @@ from taskgraph.run_loop.scheduler import Scheduler, working_directory
 from taskgraph.run_loop.steps import TaskSteps
 from taskgraph.run_loop.transcript import Transcript
 from taskgraph.run_loop.turns import Dropped, TurnThread
+from taskgraph.snapshots.log import TaskLog
 from taskgraph.state import holdings, large_state, random_state, settings
 from taskgraph.state.origin import own_work
 from taskgraph.state.packed import Packed
@@ -611,11 +612,12 @@ class Runner:
         if self._replay.is_live:
             self._ctx.on_commit(function, *arguments, **keywords)
 
-    def log_numbers(self, numbers: Mapping[str, Any]) -> None:
+    def log_numbers(self, numbers: dict[str, Any]) -> None:
         """Record numbers for the current step, unless this was done before a restart."""
         self.thread.check()
         if self._replay.is_live:
             task_log = self._ctx.task_log
+            assert isinstance(task_log, TaskLog)
             task_log.add(self.steps_before, numbers)
             if task_log.rank.is_due():  # the next boundary may be millions of steps away
                 with own_work():

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.snapshots.log import TaskLog
 from taskgraph.snapshots.object_index import ObjectIndex, parts_of_objects
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored, size_of_part
-from taskgraph.tasks.in_flight import InFlight
-from taskgraph.tasks.log import TaskLog
+from taskgraph.tasks.in_flight import InFlight, split_log, with_log
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.task import Task
 
@@ -110,7 +110,7 @@ class Replica:
 
     def pending(self) -> bytes:
         """Return the part of a snapshot with the log, the values in flight and the waiting calls. Usually empty."""
-        return self.log.save() + self.in_flight.save(self.calls.save())
+        return with_log(self.log.save(), self.in_flight.save(self.calls.save()))
 
     def parts(self) -> list[Any]:
         """Return the state as the parts of a snapshot: arrays, byte strings, waiting calls, then the unnamed ones.
@@ -163,6 +163,8 @@ class Replica:
                 saved.load(bytes(data))
             else:
                 saved.load(parts_of_objects(data, more))
-        self.calls.load(self.in_flight.load(self.log.load(bytes(calls))), calls_done)
+        log, rest = split_log(bytes(calls))
+        self.log.load(log)
+        self.calls.load(self.in_flight.load(rest), calls_done)
         if self.framework.parts is not None:
             self.framework.parts.load(more, from_file)

@@ -22,6 +22,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.log import RankLog
 from taskgraph.snapshots.packs import as_piece
 from taskgraph.snapshots.protected_names import ProtectedNames
 from taskgraph.snapshots.replica import Replica
@@ -31,7 +32,6 @@ from taskgraph.snapshots.takeover import any_overrides_became_backup, build_pati
 from taskgraph.tasks.context import Context, EndMaker
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.log import RankLog
 from taskgraph.tasks.on_commit import CommitCalls
 from taskgraph.tasks.own_context import AMBIGUOUS, set_context
 from taskgraph.tasks.task import Task

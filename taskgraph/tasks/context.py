@@ -21,7 +21,6 @@ from taskgraph.tasks.collective import (
     end_of,
 )
 from taskgraph.tasks.linkage import Linkage, Static
-from taskgraph.tasks.log import TaskLog
 from taskgraph.tasks.processor import Compute, HasCompute, Processor, compute_of, refuse_if_suspending
 from taskgraph.tasks.replicated import (
     Updatable,
@@ -62,6 +61,13 @@ class EndMaker(Protocol):
         """Return a processor."""
 
 
+class NumberSink(Protocol):
+    """Takes what a task logs. `taskgraph.snapshots.log.TaskLog` implements this."""
+
+    def add(self, epoch: Epoch, numbers: dict[str, Any]) -> None:
+        """Record numbers for an epoch."""
+
+
 OnCommit = Callable[[Epoch, Callable[..., object], tuple[Any, ...], Mapping[str, Any]], None]
 """Stores a call until an epoch is committed: the epoch, the function, its arguments."""
 
@@ -93,7 +99,7 @@ class Context:
         shutdown: Callable[[int], None],
         maker: EndMaker,
         on_commit: OnCommit,
-        log: TaskLog,
+        log: NumberSink,
     ) -> None:
         self.epoch: Epoch = -1
         self.task_id, self.num_tasks = task_id, num_tasks  # for the program, which may assign them
@@ -415,7 +421,7 @@ class Context:
         self._log.add(self.epoch, numbers)
 
     @property
-    def task_log(self) -> TaskLog:
+    def task_log(self) -> NumberSink:
         """Takes numbers for any step. For loop programs."""
         return self._log
 

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, CollectiveId, DelayedTag, Epoch, Group, delay_of
-from taskgraph.tasks.log import split_log
 from taskgraph.tasks.on_commit import pickled_for, unpickled_for
 
 
@@ -84,15 +83,29 @@ class InFlight:
 
 _MARK = b"in flight 1\n"
 """Begins a part that has such values. A pickle cannot begin so, and a part without any is that of older formats."""
+_LOG_MARK = b"log 1\n"
+
+
+def with_log(log: bytes, rest: bytes) -> bytes:
+    """Put a task's saved log, if it has one, in front of what `InFlight.save` has returned."""
+    return b"%b%d\n%b%b" % (_LOG_MARK, len(log), log, rest) if log else rest
+
+
+def split_log(part: bytes) -> tuple[bytes, bytes]:
+    """Return what `with_log` was given."""
+    if not part.startswith(_LOG_MARK):
+        return b"", part
+    _, size, both = part.split(b"\n", 2)
+    return both[: int(size)], both[int(size) :]
 
 
 def without_calls(data: Any) -> bytes:
     """Return what `Replica.pending` would have returned if no calls had waited. `data` is any buffer of bytes."""
     log, rest = split_log(bytes(data))
     if not rest.startswith(_MARK):
-        return log
+        return with_log(log, b"")
     _, values = pickle.loads(memoryview(rest)[len(_MARK) :])
-    return log + _MARK + pickle.dumps((b"", values), protocol=5)
+    return with_log(log, _MARK + pickle.dumps((b"", values), protocol=5))
 
 
 def _plain(channel: ChannelId | CollectiveId) -> tuple[Any, ...]:

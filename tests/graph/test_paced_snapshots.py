@@ -83,6 +83,27 @@ def test_each_checkpoint_gets_its_snapshot(mpirun, tmp_path, every):
     assert 0 < record["boundaries"] <= len(boundaries(done)) < EPOCHS / 3
 
 
+SLOW = """
+import time, numpy as np, taskgraph as tg
+class Slow(tg.Task):
+    def init(self, framework):
+        self.data = framework.protect("data", {"seen": 0})
+        self.net = framework.protect("net", {"w": np.ones(1 << 18)})
+        framework.protect("slow", save=lambda: time.sleep(1.1) or b"", load=print)
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: time.sleep(1))
+job = tg.Job("slow", 2, epochs=1, progress="lines")
+job.set_task_builder(lambda task_id: Slow())
+job.start()
+"""
+
+
+@pytest.mark.soak
+def test_the_warning_about_a_slow_snapshot_names_the_largest_object(mpirun, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW)
+    assert "the largest variables are net (4" in mpirun.run(tmp_path / "slow.py", ranks=1).stderr
+
+
 def test_a_limit_of_the_loss_and_a_number_of_epochs_are_refused_together():
     with pytest.raises(tg.UsageError, match="max_lost_s=5 and protect_every=3 both say when"):
         job_of(None, max_lost_s=5, protect_every=3).start()

@@ -3,13 +3,17 @@
 With ``loop`` they do so in `tg.run`. With ``ahead`` they do not communicate, and a slow task ends the job.
 """
 
+import os
+import signal
 import sys
 import time
+import zlib
+from pathlib import Path
 
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.tasks import log
+from taskgraph.snapshots import log
 
 EPOCHS = 1000
 log.RANK_ROWS, log.TASK_ROWS = 100, 0  # so that rows are written between snapshots
@@ -19,6 +23,8 @@ def record(to, task, epoch):
     to.log(loss=(task + 1) / (epoch + 1))
     if task == 3:
         time.sleep(0.001)
+        if os.environ.get("STOP_AT") == str(epoch):
+            os.kill(os.getpid(), signal.SIGUSR1)
         if epoch % 100 == 99:
             to.log(seen=epoch)
 
@@ -50,4 +56,7 @@ if "loop" in sys.argv:
 else:
     job = tg.Job("logged", 4, lookahead=64 * ("ahead" in sys.argv))
     job.set_task_builder(lambda task_id: Learner())
-    sys.exit(job.start())
+    status = job.start()
+    if job.is_main and "TASKGRAPH_LOG" in os.environ:  # chaos would let a file with a repeated line pass
+        print(zlib.crc32(Path(os.environ["TASKGRAPH_LOG"]).read_bytes()))
+    sys.exit(status)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from taskgraph._native.logged import Series
 from taskgraph.record.bounds import CURVE_POINTS
-from taskgraph.record.curves import Series, averaged, continued, newest_as_text
+from taskgraph.record.curves import averaged, continued, curve_of, newest_as_text
 from taskgraph.record.format import decode, encode
-from taskgraph.record.model import Curve
 from taskgraph.report.document import render
 from tests.records import simulated_record
 
@@ -21,7 +21,7 @@ def curve(epochs, *values):
     for value in values:
         for epoch in epochs:
             series.add(epoch, epoch + value)
-    return Curve("loss", series.points())
+    return curve_of("loss", [*series.sums.values(), series.newest])
 
 
 @settings(max_examples=30, deadline=None)

@@ -41,13 +41,13 @@ from taskgraph.protocol.moves import Move
 from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.log import RankLog
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import HandedOver, Replicas
 from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
-from taskgraph.tasks.log import RankLog
 
 Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
 """Opens the transport of this rank."""

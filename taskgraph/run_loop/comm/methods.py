@@ -29,7 +29,7 @@ class TaskServices(Protocol):
     ) -> None:
         """Call a function when the current step can no longer be undone."""
 
-    def log_numbers(self, numbers: Mapping[str, SupportsFloat]) -> None:
+    def log_numbers(self, numbers: dict[str, SupportsFloat]) -> None:
         """Record numbers for the current step."""
 
     def open_log(self, path: str, *, append: bool) -> None:

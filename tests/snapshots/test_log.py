@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import os
 import tracemalloc
+from decimal import Decimal
 
 import numpy as np
 import pytest
@@ -12,9 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
+from taskgraph._native.logged import rows_as_text
 from taskgraph.config import Config
-from taskgraph.tasks import log
-from taskgraph.tasks.log import RankLog, TaskLog
+from taskgraph.snapshots import log
+from taskgraph.snapshots.log import RankLog, TaskLog
 from taskgraph.tasks.on_commit import CommitCalls
 
 
@@ -44,7 +46,7 @@ def losses(epochs):
 
 def process(path, snapshot=b""):
     task = TaskLog(0, CommitCalls(None))
-    assert task.load(snapshot + b"rest") == b"rest"
+    task.load(snapshot)
     RankLog(Config(name="fit", num_tasks=1, log=str(path))).adopt([task])
     return task
 
@@ -161,6 +163,17 @@ def test_scalars_of_any_type_and_any_name_are_exact_and_sorted_by_name(path):
     assert [row[2:] for row in rows(path)] == list(expected.items())
 
 
+def test_a_float_is_written_exactly_and_with_as_few_digits_as_by_repr():
+    rng = np.random.default_rng(0)
+    edges = np.concatenate([10.0 ** np.arange(-12, 18), 2.0 ** np.arange(-40, 60), np.arange(999) / 100, [np.inf]])
+    drawn = rng.normal(size=5000) * 10 ** rng.uniform(-11, 14, 5000)
+    values = np.concatenate([edges, np.nextafter(edges, 0), np.nextafter(edges, np.inf), drawn, np.float32(drawn)])
+    for value in values.tolist():
+        text = rows_as_text([(0, "x", value)], 0, str).decode().removeprefix("0,0,x,")
+        assert float(text) == value
+        assert len(Decimal(text).as_tuple().digits) == len(Decimal(repr(value)).as_tuple().digits)
+
+
 @pytest.mark.torch
 def test_a_tensor_may_require_a_gradient(path):
     import torch
@@ -176,6 +189,22 @@ def test_a_tensor_may_require_a_gradient(path):
 def test_other_values_and_names_are_refused(numbers, message):
     with pytest.raises(tg.UsageError, match=message):
         run(None, 1, lambda epoch: numbers)
+
+
+def test_nothing_can_be_logged_after_the_last_epoch():
+    kept = tg.scratch([])
+
+    class Late(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            kept.append(ctx)
+
+        def exit(self):
+            kept[0].log(x=1)
+
+    job = tg.Job("late", 1, epochs=1)
+    job.set_task_builder(lambda task_id: Late())
+    with pytest.raises(tg.UsageError, match="after the last"):
+        job.start()
 
 
 def test_a_place_that_cannot_hold_a_log_is_refused(path):

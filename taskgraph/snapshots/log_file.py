@@ -68,7 +68,7 @@ class CsvLog:
             return file.read(len(HEADER)) not in (b"", HEADER)
         return False
 
-    def append(self, written: Written, segment: str, rows: bytes) -> Written:
+    def append(self, written: Written, segment: str, rows: bytearray) -> Written:
         """Add rows to the newest segment of a task, or to a new one. They are on disk when this returns."""
         size = written.segments.get(segment, 0)
         with (self.parts / segment).open("r+b" if size else "wb") as file:
