@@ -75,6 +75,8 @@ cdef class LongValues:
         have equally many bytes, each owns its own, and nothing has to travel up.
         """
         plan, process_of = self.routes.plan, self.routes.process_of
+        if len(plan.processes) == 2:
+            return (yield from self._swap(announcements, frames))
         places = {process: at for at, process in enumerate(plan.processes)}
         size, slices, held = 0, {}, {}
         for task, lengths, _ in sorted(announcements, key=lambda one: places[process_of[one.task]]):
@@ -101,6 +103,20 @@ cdef class LongValues:
         return {
             task: from_frames([buffer[where] for where in slices[task]], form, codec) for task, _, form in announcements
         }
+
+    def _swap(self, list announcements, dict frames):
+        """Do the same as `spread` between two ranks, which pass nothing on, and so need no buffer."""
+        plan, codec = self.routes.plan, self.conversation.collective.runner.codec
+        other, found = plan.processes[plan.processes[0] == plan.own], {}
+        for task in sorted(frames):
+            for number, frame in enumerate(frames[task]):
+                self.conversation.send(other, (task, number), frame)
+        for task, lengths, form in announcements:
+            own = frames.pop(task, [])
+            for number in range(len(own), len(lengths)):
+                own.append((yield other, (task, number)))
+            found[task] = from_frames(own, form, codec)
+        return found
 
     cdef object rounds_for(self, tuple key, make):
         if key not in self.rounds:

@@ -106,6 +106,8 @@ cdef class TreeCollective(Collective):
             self.outlines = self.combiner is not None
             if id.pattern.joins != "op" and id.pattern.gets == "group":
                 self.announced_bytes = max(LONG_BYTES // len(id.sources), LEAST_ANNOUNCED)
+        elif plan.processes == 2 and self.gathers and id.root is None:      # the pickle of a list would copy its arrays
+            self.announced_bytes = LONG_BYTES
 
     cdef int make_parts(self) except -1:
         cdef Part part
