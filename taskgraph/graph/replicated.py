@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from numbers import Number
 from typing import Any, cast
 
 import numpy as np
@@ -16,8 +17,9 @@ from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.entries import assign
+from taskgraph.state.entries import Entry, assign, is_within_library
 from taskgraph.state.gaps import Gap
+from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.state.snapshot import SavedState
 from taskgraph.state.walk import Unkeepable
@@ -67,8 +69,9 @@ class ReplicatedObject(ReplicatedState):
         self._is_restored = False
         self._last_update: tuple[Epoch, int] | None = None
         self._gaps = list(self._state.gaps())
-        self.built = self.digests()
-        self._expected: dict[str, int] | None = self.built
+        entries = self._state.entries()
+        self.built = _comparable(entries)
+        self._expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
 
     # ---- the tasks' references ----
 
@@ -114,14 +117,14 @@ class ReplicatedObject(ReplicatedState):
                 )
             self._replace(result)
         if self._expected is not None:
-            self._expected = self.digests()
+            self._expected = self._state.digests()
 
     # ---- for the audit ----
 
     def watch(self) -> None:
         """Look for writes outside of updates, until `findings` ends that."""
         if self._expected is None:
-            self._expected = self.digests()
+            self._expected = self._state.digests()
 
     def findings(self, *, goes_on: bool) -> list[Gap]:
         """Return what is not protected, as far as it is new. Unless the next epoch is watched too, stop watching."""
@@ -132,7 +135,7 @@ class ReplicatedObject(ReplicatedState):
         return gaps
 
     def _look_for_writes(self) -> None:
-        if self._expected is not None and (paths := differing(self._expected, now := self.digests())):
+        if self._expected is not None and (paths := differing(self._expected, now := self._state.digests())):
             self._expected = now
             why = (
                 "replicated state, and was changed outside ctx.update: all tasks of a process see that change, so the "
@@ -148,8 +151,8 @@ class ReplicatedObject(ReplicatedState):
         return self._state.can_roll_back
 
     def digests(self) -> dict[str, int]:
-        """Return a checksum of each value, by path."""
-        return self._state.digests()
+        """Return a checksum of each value that has to be equal in all processes, by path."""
+        return _comparable(self._state.entries())
 
     def sizes(self) -> dict[str, int]:
         """Return the size of the object when it was last saved."""
@@ -183,6 +186,20 @@ class ReplicatedObject(ReplicatedState):
             yield
         except Unkeepable as error:
             raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {error}") from error
+
+
+def _comparable(entries: Mapping[str, Entry]) -> dict[str, int]:
+    """Return the digests of all arrays, and of the program's own numbers.
+
+    The objects of libraries also hold what differs between processes without harm, such as the hash of a text.
+    """
+    return {
+        path: entry.digest
+        for path, entry in entries.items()
+        if is_data(entry.slot.value)
+        or hasattr(type(entry.slot.value), "dtype")
+        or (isinstance(entry.slot.value, Number | list | tuple | dict) and not is_within_library(path, entries))
+    }
 
 
 def replicated_of(framework: Framework) -> list[ReplicatedObject]:

@@ -2,6 +2,7 @@
 
 import random
 import re
+import threading
 from functools import partial
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sklearn.cluster import KMeans
 
 import taskgraph as tg
 from tests.jobs import get_into, on_any_ranks, put
@@ -133,6 +135,14 @@ def test_an_update_replaces_the_arrays_of_jax():
     for options in {"ranks": 2}, {"rehearse": True}:
         found = results(lambda task: Scripted(compose, lambda: {"a": jax.numpy.ones(2000)}), 2, **options)
         assert found[1]["a"].tolist() == [3**4] * 2000
+
+
+def test_the_bookkeeping_of_a_library_may_differ_between_replicas():
+    def build():
+        return np.zeros(2), KMeans(verbose=threading.get_ident())
+
+    found = results(lambda task: Scripted(lambda task, ctx: ctx.update(lambda w: count(w[0]), "w"), build), 2, ranks=2)
+    assert [w.tolist() for w, _ in found] == [[4, 4], [4, 4]]
 
 
 def cycle(task, ctx):
