@@ -226,7 +226,7 @@ class Config:
     waiting: Annotated[Waiting, takes.choice(*get_args(Waiting))] = "auto"
     """By default a waiting rank spins if it has a core."""
     threads: Annotated[int | None, takes.integer(1)] = None
-    """Threads of BLAS, OpenMP and PyTorch in each process."""
+    """[Threads](placement.md#threads) of BLAS, OpenMP and PyTorch in each process."""
     faults: Annotated[str, takes.TEXT] = ""
     """[Failures to inject](faults.md#inject-one-failure)."""
     ranks_per_host: Annotated[int | None, takes.integer(1)] = None

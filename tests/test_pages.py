@@ -89,6 +89,13 @@ assert (list(results), list(results["x"])) == (["x"], [0, 1, 2])
 
 # A fragment takes the place of BLOCK in a program that checks what the page says of it. Other blocks run as they are.
 AROUND = {
+    "README.md: trainer = tg.Trainer(model, optimizer, dataset, loss, batch_size=64, tasks=8, passes=3)": """
+import torch
+model, dataset, loss = torch.nn.Linear(2, 1), torch.ones(200, 2), lambda model, x: model(x).square().mean()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+BLOCK
+assert status == 0 and loss(model, dataset) < 1e-6
+""",
     'checkpoints.md: tg.run(fit, tasks=8, name="fit", checkpoint="/scratch/me")': FIT
     + """
 BLOCK
