@@ -14,7 +14,7 @@ from taskgraph.checkpoints.check import CheckRecorder
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
 from taskgraph.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.engine.site import HERE, conclude
-from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
@@ -32,7 +32,7 @@ from taskgraph.snapshots.snapshot_interface import NoSnapshots
 log = logging.getLogger(__name__)
 
 
-class Alone(NoControl):
+class Alone(Control):
     """Reports the progress of the only rank to the observer, and ends a job that has stopped early.
 
     Attributes

@@ -12,6 +12,7 @@ from functools import partial
 
 from taskgraph.checkpoints.gate import Gate
 from taskgraph.engine.sidecar.sidecar import Sidecar
+from taskgraph.engine.worker.control import Control
 from taskgraph.errors import CoordinatorError, EpochAborted, GraphError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol import etcd_keys
@@ -37,7 +38,7 @@ SERVE_EVERY_S = 0.002
 """How often a rank receives messages while it waits for a decision, in seconds. The others may need its processor."""
 
 
-class RankControl:
+class RankControl(Control):
     """The `Control` of a rank under MPI.
 
     Parameters
@@ -97,7 +98,7 @@ class RankControl:
         self._restoring, self._adopted = restoring, adopted
         self._launcher_gone = launcher_gone
         self._gate = gate
-        self.wants_snapshot = gate.wants
+        self.wants_snapshot = gate.wants  # type: ignore[method-assign]  # saves a call in each epoch
         self._must_write = must_write
         self._save = save
         self._loss_of_files = loss_of_files

@@ -76,11 +76,6 @@ def pack(value: object) -> Packed:
     return Packed(stream.getvalue(), tuple(pickler.large or ()))
 
 
-def unpack_copy(packed: Packed) -> Any:
-    """Return a copy of the value that `pack` has just pickled."""
-    return StateUnpickler(packed.frozen()).load()
-
-
 def unpack(parts: Sequence[Stored]) -> Any:
     """Return the value that `pack` has pickled, from the parts of a snapshot (`Places`)."""
     return StateUnpickler(from_parts(parts)).load()

@@ -9,7 +9,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from taskgraph.engine.site import HERE
-from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Rank
@@ -94,7 +94,7 @@ def run(
             decision,
             lambda epoch, codec, handlers: LoopbackTransport(network, rank, epoch, codec, handlers),
             NoSnapshots(),
-            NoControl(),
+            Control(),
         )
         try:
             results[rank] = worker.run()

@@ -6,7 +6,7 @@ import sys
 import traceback
 from functools import partial
 
-from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.graph.job import Job
 from taskgraph.protocol import decision
@@ -35,7 +35,7 @@ def _run(job: Job, communicator) -> int:
     layout = assign(config.num_tasks, ["here"] * size, config.backups, config.placement)
     connect = partial(open_transport, communicator, word, config.waiting, size)
     first = decision.initial_decision(dict.fromkeys(range(size), "here"), layout)
-    worker = Worker(program, rank, "here", first, connect, NoSnapshots(), NoControl())
+    worker = Worker(program, rank, "here", first, connect, NoSnapshots(), Control())
     status = worker.run()
     under_way = worker.close()
     assert under_way == 0, f"{under_way} sends were never completed"

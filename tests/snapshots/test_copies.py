@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 import taskgraph as tg
 from taskgraph._native.channel import Pump
 from taskgraph.config import Config
-from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
@@ -88,7 +88,7 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
         decision,
         lambda epoch, codec, handlers: sent,
         snapshots,
-        NoControl(),
+        Control(),
     )
     orders = worker._member.adopt(decision, {0: 0}, [])
     worker._epochs.composing.adopt(decision)

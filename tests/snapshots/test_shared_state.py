@@ -10,7 +10,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.engine.host_snapshots import HostSnapshots
-from taskgraph.engine.worker.control import NoControl
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.worker import Worker
 from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.placement import assign
@@ -64,7 +64,7 @@ def run(path, task, **options):
 
         host = HOSTS[rank]
         snapshots = HostSnapshots(SlotDir.open(path / host), CommitRecords.open(path / f"commits-{host}"), rank % 2)
-        worker = Worker(program, rank, host, decision, connect, snapshots, NoControl())
+        worker = Worker(program, rank, host, decision, connect, snapshots, Control())
         try:
             return worker.run()
         finally:

@@ -1,9 +1,8 @@
-"""The interface between a rank's main thread and its sidecar, and its implementation for a job in one process."""
+"""The interface between a rank's main thread and its sidecar."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
@@ -16,8 +15,11 @@ NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
 
 
-class Control(Protocol):
-    """How the worker receives decisions, and reports its progress."""
+class Control:
+    """How the worker receives decisions, and reports its progress.
+
+    This class serves ranks that share one process, and so have only one generation. `RankControl` is that of MPI.
+    """
 
     def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
         """Wait for the decision of a generation above `after`. Call `serve` repeatedly during the wait.
@@ -26,6 +28,7 @@ class Control(Protocol):
         ------
         JobEnded
         """
+        raise JobEnded(Ending(status=1, message="another rank has failed"))
 
     def restoring(self, decision: Decision) -> None:
         """Note that this rank begins to build the tasks that it takes over. That may take long, or fail."""
@@ -40,6 +43,7 @@ class Control(Protocol):
         ------
         JobEnded
         """
+        raise error
 
     def conclude(self, generation: Generation, status: int) -> None:
         """Record that the job is over. Called on the root of the tree, before any rank leaves.
@@ -60,16 +64,20 @@ class Control(Protocol):
         EpochAborted
             Another generation has begun, or the job has ended.
         """
+        return True
 
     def needs_boundary(self) -> bool:
         """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        return False
 
-    @property
-    def wants_snapshot(self) -> Callable[[Epoch], bool]:
-        """Returns True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
+    def wants_snapshot(self, boundary: Epoch) -> bool:
+        """Return True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
+        return False
 
     def ask_move(self, generation: Generation, move: Move) -> None:
         """Ask for a move, or for a repeat. The generation goes on until the move, or a failure, aborts it."""
+        if move.disputed >= 0:  # the job cannot go on without going back
+            raise UsageError(move.why)
 
     def beat(self) -> None:
         """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
@@ -85,56 +93,3 @@ class Control(Protocol):
 
     def lost(self, rank: Rank) -> None:
         """Handle the death of a rank, which the transport has detected."""
-
-
-class NoControl:
-    """The `Control` of ranks that share one process, and so cannot fail one by one."""
-
-    def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
-        """Raise JobEnded: without generations, only the failure of another rank leads here."""
-        raise JobEnded(Ending(status=1, message="another rank has failed"))
-
-    def restoring(self, decision: Decision) -> None:
-        """Do nothing."""
-
-    def resumed(self, decision: Decision) -> None:
-        """Do nothing."""
-
-    def fail(self, error: BaseException, task: TaskId | None, epoch: Epoch | None, generation: Generation) -> None:
-        """Raise the error unchanged."""
-        raise error
-
-    def conclude(self, generation: Generation, status: int) -> None:
-        """Do nothing."""
-
-    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
-        """Return True."""
-        return True
-
-    def needs_boundary(self) -> bool:
-        """Return False."""
-        return False
-
-    def wants_snapshot(self, boundary: Epoch) -> bool:
-        """Return False."""
-        return False
-
-    def ask_move(self, generation: Generation, move: Move) -> None:
-        """End the job if it cannot go on without going back: there is only one generation."""
-        if move.disputed >= 0:
-            raise UsageError(move.why)
-
-    def beat(self) -> None:
-        """Do nothing."""
-
-    def advise(self, text: str) -> None:
-        """Do nothing: the times of threads say little."""
-
-    def finishing(self) -> None:
-        """Do nothing."""
-
-    def fenced(self, by: Rank) -> None:
-        """Do nothing: there is only one generation."""
-
-    def lost(self, rank: Rank) -> None:
-        """Do nothing: threads do not die alone."""
