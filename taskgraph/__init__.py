@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from taskgraph.run_loop.api import run
     from taskgraph.run_loop.comm.communicator import Comm
     from taskgraph.state.layouts import split
+    from taskgraph.state.own_device import device
     from taskgraph.state.register import Marker, register, register_global, scratch
     from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
     from taskgraph.tasks.channel import InboundChannel, OutboundChannel
@@ -52,6 +53,7 @@ __all__ = [
     "UsageError",
     "__version__",
     "adapters",
+    "device",
     "load_checkpoint",
     "on_commit",
     "protect",
@@ -76,6 +78,7 @@ _LOADED_AT_ONCE = {
     "taskgraph.rank.threads.script_calls": (),  # and the numbers of threads
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.layouts": ("split",),
+    "taskgraph.state.own_device": ("device",),
     "taskgraph.resume.clocks": (),  # it reads the clocks, to recognize the times that the script reads from now on
     "taskgraph.outputs.at_import": (),  # it records what the script does to files from now on
     "taskgraph.graph.topology": ("topology",),

@@ -140,8 +140,8 @@ class Config:
     """[Seed the global generators](graphs.md#random-numbers) for each call of a task."""
     protect_every: Annotated[int | Literal["auto"] | None, takes.EPOCHS, ProgramKind.GRAPH] = None
     """Epochs between snapshots; `'auto'` and `None` [adapt to their cost](graphs.md#how-often-state-is-saved)."""
-    lazy_backups: Annotated[int, takes.FLAG, ProgramKind.GRAPH] = 0
-    """Backups keep only snapshots, and run `init` when they take over."""
+    lazy_backups: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
+    """Backups keep only snapshots, and run `init` when they take over; `None`: if the job uses GPUs."""
 
     # Protection
     name: Annotated[str, _NAME]

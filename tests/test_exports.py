@@ -28,6 +28,7 @@ PUBLIC = {
     "UsageError",
     "__version__",
     "adapters",
+    "device",
     "load_checkpoint",
     "on_commit",
     "protect",

@@ -126,7 +126,11 @@ cdef class Combiner:
             if not (is_mapping(left) and is_mapping(right) and left.keys() == right.keys()):
                 raise Mismatch(described(left), described(right))
             return like(left, [self.combined(leaf, right[key], owns_left, owns_right) for key, leaf in left.items()])
-        result = combined_leaves(self.ufunc, left, right, self.codec.adapter_of(left) or self.codec.adapter_of(right))
+        adapter, result = self.codec.adapter_of(left) or self.codec.adapter_of(right), None
+        if self.ufunc is add and (owns_left or owns_right) and hasattr(adapter, "add_in_place"):
+            result = adapter.add_in_place(left, right, left if owns_left else right)
+        if result is None:
+            result = combined_leaves(self.ufunc, left, right, adapter)
         if self.ufunc is add and is_boolean(result):
             self.has_added_booleans = True
         return result

@@ -3,9 +3,10 @@
 from taskgraph.checkpoints.values import ranges_of
 from taskgraph.state.adapter import Cause, SharedMemory
 from taskgraph.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
-from taskgraph.state.for_adapters import register_arrays
+from taskgraph.state.for_adapters import register_arrays, register_devices
 from taskgraph.state.kind import DevicePlace, Hooks, Memory, Shard
 from taskgraph.state.layouts import declare_shard
+from taskgraph.state.own_device import device, selected_device
 from taskgraph.state.packed import LARGE, ArrayContent
 from taskgraph.state.views import address_of, base_of
 
@@ -26,6 +27,9 @@ __all__ = [
     "address_of",
     "base_of",
     "declare_shard",
+    "device",
     "ranges_of",
     "register_arrays",
+    "register_devices",
+    "selected_device",
 ]

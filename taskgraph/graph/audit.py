@@ -260,6 +260,7 @@ class GraphAudit:
             replica.framework.is_primary,
             lambda status: None,
             replica.framework.find_replicated,
+            self._definition.device,
         )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(replica.id, task).init(framework)

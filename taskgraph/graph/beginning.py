@@ -65,7 +65,9 @@ def choose_checkpoints(
         with SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
             before.update(before or driver.digests())
             if isinstance(task := definition.build(task_id), Task):
-                framework = Framework(task_id, definition.config.num_tasks, True, lambda status: None, table.find)
+                framework = Framework(
+                    task_id, definition.config.num_tasks, True, lambda status: None, table.find, definition.device
+                )
                 set_context(task, framework.outside_epoch)
                 definition.wrap(task_id, task).init(framework)
                 load_adapters()

@@ -45,8 +45,11 @@ class DriverVariables:
 
     def lists_of_files(self) -> dict[str, list[str]]:
         """Return the lists of paths that the variables reach, such as the listing of a directory."""
-        objects: Iterable[tuple[str, Any]] = self.objects().values()
-        return {name: list(map(str, value)) for name, value in objects if _lists_files(value)}
+        # Private attributes do not count: a `Path` keeps its parts in one.
+        objects: list[tuple[str, Any]] = [one for one in self.objects().values() if "._" not in one[0]]
+        paths = [str(value) for value in self._globals.values() if issubclass(type(value), str | PurePath)]
+        directories = ["", *filter(os.path.isdir, paths)]  # `os.listdir` returns bare names
+        return {name: list(map(str, value)) for name, value in objects if _lists_files(value, directories)}
 
     def digests(self) -> dict[str, Digests]:
         """Return the complete digests of each variable."""
@@ -70,10 +73,11 @@ def changed_by_init(names: Iterable[str], purpose: str) -> Gap:
     return Gap(listed(names), why, "A takeover calls init again too. If the result depends on it, change a copy")
 
 
-def _lists_files(value: Any) -> bool:
+def _lists_files(value: Any, directories: Iterable[str]) -> bool:
     if type(value) not in (list, tuple) or not all(issubclass(type(item), str | PurePath) for item in value):
         return False
-    return bool(value) and (os.path.exists(value[0]) or "://" in str(value[0]))
+    first = str(value[0]) if value else ""
+    return bool(first) and ("://" in first or any(os.path.exists(os.path.join(one, first)) for one in directories))
 
 
 def _parts_of(value: Any) -> Parts:

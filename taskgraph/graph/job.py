@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
 from taskgraph.snapshots.replica import Replica
+from taskgraph.state import own_device
 from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
@@ -222,8 +224,11 @@ class _GraphDefinition(JobDefinition):
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
-        files = DriverVariables(self._variables, self.build).lists_of_files()
-        return *super().identity(), *(entry for name, paths in files.items() for entry in describe(paths, name))
+        identity = super().identity()
+        with suppress(Exception):  # the search meets objects of any library
+            for name, paths in DriverVariables(self._variables, self.build).lists_of_files().items():
+                identity += describe(paths, name)
+        return identity
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""
@@ -242,6 +247,12 @@ class _GraphDefinition(JobDefinition):
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task
+
+    def device(self) -> Any:
+        return own_device.device()
+
+    def uses_devices(self) -> bool:
+        return own_device.uses_devices()
 
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
         return ReplicatedObject(replicated, build, self.config)

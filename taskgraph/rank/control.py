@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -15,6 +16,7 @@ from taskgraph.engine.sidecar.sidecar import Sidecar
 from taskgraph.engine.worker.control import Control
 from taskgraph.errors import CoordinatorError, EpochAborted, GraphError
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
+from taskgraph.notices import say
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
@@ -55,6 +57,10 @@ class RankControl(Control):
         Stops this rank at a boundary if it is the root of a job that is to stop early.
     must_write
         Returns True if no rank may exit before etcd has the end of the job in this generation.
+    can_be_replaced
+        Returns True if the other ranks should go on without this one, when its device has failed.
+    saves_after_fault
+        Whether to `save` if they cannot. Otherwise the supervisor writes the snapshots, should it give up.
     save
         Writes a checkpoint before an error ends the job in this generation. Returns what to tell the user of it.
     loss_of_files
@@ -79,6 +85,8 @@ class RankControl(Control):
         launcher_gone: Callable[[], bool],
         gate: Gate,
         must_write: Callable[[Generation], bool],
+        can_be_replaced: Callable[[], bool] = lambda: False,
+        saves_after_fault: bool = False,
         restoring: Callable[[Decision], None] = lambda decision: None,
         save: Callable[[Generation], str | None] = lambda generation: None,
         close_account: Callable[[JobPosition], Ledger] = lambda position: Ledger(),
@@ -100,6 +108,7 @@ class RankControl(Control):
         self._gate = gate
         self.wants_snapshot = gate.wants  # type: ignore[method-assign]  # saves a call in each epoch
         self._must_write = must_write
+        self._can_be_replaced, self._saves_after_fault = can_be_replaced, saves_after_fault
         self._save = save
         self._loss_of_files = loss_of_files
         self._close_account = close_account
@@ -155,7 +164,10 @@ class RankControl(Control):
         if self._launcher_gone():
             log.info("the launcher is gone, so this error does not count: %s", ending.describe())
             return
-        if not ending.lost:
+        if ending.is_of_device and self._can_be_replaced():
+            say(f"the device of rank {self._rank} has failed with {ending.message}; the rank exits")
+            os.kill(self._process, signal.SIGKILL)  # its library may hang in any cleanup
+        if not ending.lost or (ending.is_of_device and self._saves_after_fault):
             ending = replace(ending, saved=self._save(generation) or "")
         accepted = self._sidecar.ask_end(ending, etcd_keys.must_be_current(self._rank, generation))
         try:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from taskgraph.errors import CheckpointError, DeviceFailed, GraphError, Interrupted, TaskgraphError, TransportError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.ending import Ending
+from taskgraph.state.adapter import Cause
+from taskgraph.state.devices import fault_of
 
 _OURS = str(Path(__file__).parents[1])
 
@@ -23,6 +26,10 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
     task, epoch
         The task whose code ran, and its epoch. Values in the error itself take precedence.
     """
+    details = users_traceback(error)
+    with suppress(Exception):  # the message of an error may be unreadable
+        if not isinstance(error, DeviceFailed) and fault_of(error) is Cause.DEVICE:
+            error = DeviceFailed(error)
     channel: str | None = None
     message = describe_error(error)
     status = 1
@@ -37,7 +44,7 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
     return Ending(
         status=status,
         message=message,
-        details=users_traceback(error),
+        details=details,
         lost=isinstance(error, CheckpointError | TransportError | Interrupted),  # the next attempt starts these anew
         is_of_device=isinstance(error, DeviceFailed),
         rank=rank,

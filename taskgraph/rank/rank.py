@@ -368,6 +368,19 @@ def _worker(
         background.adopted(decision)
         if site.attempt is not None and decision.is_first:
             note_beginning(site.attempt, site.rank, definition.config, worker.primaries)
+        if site.attempt is not None and definition.uses_devices():
+            site.attempt.uses_devices()
+
+    def can_be_replaced() -> bool:
+        """Return whether the others should take over if the device of this rank fails.
+
+        If it has never worked in this attempt, each replacement would fail too. The supervisor has to know of that.
+        """
+        has_worked = shared.rank_status.progress(site.index) > decision.boundary
+        has_others = any(rank != site.rank and not background.has_died(rank) for rank in background.decision.live)
+        has_snapshots = definition.config.backups or len(background.decision.ranks_of.get(site.host, ())) > 1
+        survive = definition.config.needs.recovers_in_place and survives(os.environ) and has_others and has_snapshots
+        return bool(survive) and (has_worked or site.attempt is None)
 
     launched_by = launchers(Process.current())
     control = RankControl(
@@ -382,6 +395,8 @@ def _worker(
         adopted=adopted,
         launcher_gone=lambda: not all(map(alive, launched_by)),
         gate=gate,
+        can_be_replaced=can_be_replaced,
+        saves_after_fault=definition.config.needs.recovers_in_place,
         must_write=background.must_write,
         save=background.save_before_error,
         close_account=background.account.close,

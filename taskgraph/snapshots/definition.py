@@ -84,6 +84,14 @@ class JobDefinition:
         """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
         return task
 
+    def device(self) -> Any:
+        """Return what a task gets as `Framework.device`."""
+        raise NotImplementedError
+
+    def uses_devices(self) -> bool:
+        """Return whether the tasks of this process are known to compute on devices."""
+        return False
+
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
         """Build the object that a task asks for by `Framework.replicated`."""
         raise NotImplementedError

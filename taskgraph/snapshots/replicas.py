@@ -225,6 +225,10 @@ class Replicas:
                 replica = self._all[task] = self._make(task, False, snapshots)
                 if self._generation:
                     self._call(replica, replica.task.became_backup)
+                elif len(self._all) == 1 and self._may_stay_unbuilt(task, snapshots):
+                    # On a rank without primaries, only this `init` has shown that the tasks use a device.
+                    self._all, self._unbuilt[task] = {}, 0
+                    self.replicated.clear()
         self.unbuilt_bytes = sum(self._unbuilt.values())
 
     def note_copy(self, task: TaskId, nbytes: int) -> None:
@@ -235,7 +239,8 @@ class Replicas:
 
     def _may_stay_unbuilt(self, task: TaskId, snapshots: RestoreSource) -> bool:
         config = self._definition.config
-        if not config.needs.composes_graphs or not (self._generation or config.lazy_backups):
+        is_lazy = self._definition.uses_devices() if config.lazy_backups is None else config.lazy_backups
+        if not config.needs.composes_graphs or not (self._generation or is_lazy):
             return False
         # The builder may be as slow as `init`, so it is not asked if the classes of the program's tasks tell.
         sample = next(iter(self), None)
@@ -344,7 +349,12 @@ class Replicas:
         if not isinstance(task, Task):
             raise UsageError(f"the task builder returned {task!r} for task {task_id}: it must return a taskgraph.Task")
         framework = Framework(
-            task_id, self._definition.config.num_tasks, is_primary, self.shutdowns.ask, self.replicated.find
+            task_id,
+            self._definition.config.num_tasks,
+            is_primary,
+            self.shutdowns.ask,
+            self.replicated.find,
+            self._definition.device,
         )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)

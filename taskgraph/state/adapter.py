@@ -252,6 +252,8 @@ class Libraries:
         Return what has failed, given an exception. None: the program, for all that the library knows.
     uses_devices
         Return whether this process computes on devices, which ranks cannot share.
+    select_device
+        What `register_devices` was given, by library.
     """
 
     adapted: set[str] = field(default_factory=set)
@@ -274,6 +276,7 @@ class Libraries:
     batchings: list[Callable[[Any], Any]] = field(default_factory=list)
     faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
+    select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)
 
 
 libraries = Libraries()

@@ -30,6 +30,7 @@ from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.origin import is_of_library, is_of_program
+from taskgraph.state.own_device import is_own_device
 
 MAX_BYTES, MAX_ITEMS = 16 << 20, 10_000
 """Larger arrays and longer containers are sampled, unless the digest has to be complete."""
@@ -128,7 +129,7 @@ class ContentReader:
         with suppress(Exception):  # a library may raise anything
             if (summary := self._summary(value)) is not None:
                 return summary, (), []
-            if not (adapter_of(cls).is_whole or is_of_library(value)):
+            if not (adapter_of(cls).is_whole or is_of_library(value) or is_own_device(value)):
                 return self._open_by_type(value)
         return 0, (), []
 

@@ -65,6 +65,16 @@ class DeviceAllocation(Readable):
         """Copy bytes from the host. They have arrived when this returns."""
 
     @property
+    def saved_device(self) -> str:
+        """The name of the device in a snapshot. That of `taskgraph.device` should have one that all processes share."""
+        return self.device
+
+    @classmethod
+    def restored_device(cls, saved: str) -> str:
+        """Return the device of this process that a `saved_device` stands for."""
+        return saved
+
+    @property
     def key(self) -> tuple[str, int]:
         """What tells this allocation from others."""
         return self.device, self.address
@@ -90,7 +100,7 @@ class SavedAllocations:
             return None
         home = self._homes.get(memory.key)
         return self._saved.setdefault(
-            memory.key, _Saved(ArrayContent(memory), self._cls, memory.device, home, self._taken)
+            memory.key, _Saved(ArrayContent(memory), self._cls, memory.saved_device, home, self._taken)
         )
 
 
@@ -118,7 +128,7 @@ class RestoredAllocation:
     def __init__(
         self, data: Any, cls: type[DeviceAllocation], device: str, home: object, taken: dict[object, None]
     ) -> None:
-        self._data, there = data, cls.of(home)
+        self._data, there, device = data, cls.of(home), cls.restored_device(device)
         self.memory: Any
         if isinstance(data, DeviceAllocation):
             self.memory, self._data = data, None

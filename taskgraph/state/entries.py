@@ -24,6 +24,7 @@ from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.state.origin import is_of_library, is_of_program, is_standard
+from taskgraph.state.own_device import is_own_device
 
 MOST_ITEMS = 100
 """A dictionary of more numbers and texts contains data, and is one entry."""
@@ -197,6 +198,8 @@ def _entry(slot: Slot, paths: Mapping[int, str], digests: bool, shortcuts: Short
 
 def _digest_of_pickle(value: object) -> int:
     """Return a checksum of a pickle that does not depend on which of its equal parts are the same object."""
+    if is_own_device(value):
+        return 0
     found = xxhash.xxh3_64()
     pickler = pickle.Pickler(types.SimpleNamespace(write=found.update), protocol=4)
     pickler.fast = True

@@ -31,6 +31,7 @@ from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
 from taskgraph.state.origin import WITH_OWN_FILES, imported
 from taskgraph.state.register import register
+from taskgraph.tasks.device_memory import portable_reducers
 
 
 class Numbers(NamedTuple):
@@ -263,6 +264,24 @@ def register_arrays(
     libraries.shared_memory += [shared_memory] if shared_memory else []
     libraries.uses_devices += [uses_devices] if uses_devices else []
     libraries.faults += [fault] if fault else []
+
+
+def register_devices(
+    library: str, select: Callable[[int], Any], reducers: Mapping[type, Callable[[Any], Any]] | None = None
+) -> None:
+    """Declare how `taskgraph.device` finds the device of a process.
+
+    Parameters
+    ----------
+    library
+        The name of the library's module.
+    select
+        Takes the position of a rank among those of its machine. Makes its device the current one, and returns it.
+    reducers
+        By type, how to pickle a delayed value or an argument of ``on_commit``, if its own pickle names a device.
+    """
+    libraries.select_device[library] = select
+    portable_reducers.update(reducers or {})
 
 
 def register_cursor(find: Callable[[Iterable[Any]], Cursor | None]) -> None:

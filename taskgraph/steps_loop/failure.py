@@ -10,8 +10,9 @@ from typing import NoReturn
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import DeviceFailed, Interrupted, TaskgraphError
 from taskgraph.outputs.run_twice import why_not_twice
-from taskgraph.state.adapter import Cause, at_first_loop, libraries, load_adapters
+from taskgraph.state.adapter import Cause, at_first_loop
 from taskgraph.state.devices import fault_of
+from taskgraph.state.own_device import uses_devices
 from taskgraph.steps_loop.engine import Engine
 from taskgraph.system.supervised import SupervisedAttempt
 
@@ -47,9 +48,9 @@ def fail(engine: Engine, config: Config, status: int, *, is_repeated: bool) -> N
 
 def _note_devices() -> None:
     """Tell ``taskgraph run`` if this process computes on devices, so that it never lets ranks share them."""
-    load_adapters()
+    has_devices = uses_devices()
     attempt = SupervisedAttempt.of(from_environment("supervised", os.environ))
-    if attempt is not None and any(uses() for uses in libraries.uses_devices):
+    if attempt is not None and has_devices:
         attempt.uses_devices()
 
 

@@ -70,6 +70,15 @@ _FAMILIES = (
     _Family("PMIx", "PMIX_RANK", None),
 )
 
+# That of Slurm comes last: under another launcher it counts the launcher's daemons.
+_LOCAL_RANKS = (
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "MV2_COMM_WORLD_LOCAL_RANK",
+    "MPI_LOCALRANKID",
+    "PALS_LOCAL_RANKID",
+    "SLURM_LOCALID",
+)
+
 # The kernel truncates command names to 15 characters.
 _LAUNCHERS = frozenset(
     command[:15]
@@ -154,6 +163,11 @@ def detect(environ: Mapping[str, str]) -> Launched | None:
 def rank_in(environ: Mapping[str, str]) -> int | None:
     """Return the number of the rank that has an environment, or None."""
     return next((int(environ[one.rank]) for one in _FAMILIES if environ.get(one.rank, "").isdigit()), None)
+
+
+def local_rank_in(environ: Mapping[str, str]) -> int:
+    """Return the position of the rank that has an environment among those of its machine. MPI need not be running."""
+    return next((int(environ[name]) for name in _LOCAL_RANKS if environ.get(name, "").isdigit()), 0)
 
 
 def launchers(process: Process) -> tuple[Process, ...]:

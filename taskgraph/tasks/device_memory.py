@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+portable_reducers: dict[type, Callable[[Any], Any]] = {}
+"""By type, how to pickle a pending value so that it moves to the device of the process that restores it."""
 
 
 class DeviceMemory(ABC):

@@ -212,8 +212,9 @@ class Framework:
         is_primary: bool,
         shutdown: Callable[[int], None],
         find_replicated: FindReplicated | None = None,
+        find_device: Callable[[], Any] = lambda: None,
     ) -> None:
-        self.find_replicated = find_replicated
+        self.find_replicated, self._find_device = find_replicated, find_device
         self.replicated_states: dict[str, ReplicatedState] = {}
         self.task_id = task_id
         self.num_tasks = num_tasks
@@ -226,6 +227,11 @@ class Framework:
         self.shared: set[str] = set()  # the names that were protected with ``shared=True``
         self.parts: SavedParts | None = None  # for programs that run a loop
         self.outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # what `Task.ctx` is then
+
+    @property
+    def device(self) -> Any:
+        """The device of this process, as `taskgraph.device` returns it."""
+        return self._find_device()
 
     @cached_property
     def logger(self) -> logging.Logger:

@@ -29,6 +29,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
 from taskgraph.tasks.codec import reduced
+from taskgraph.tasks.device_memory import portable_reducers
 from taskgraph.tasks.pickled_names import Unpickler, find, reduce_ours
 
 CALLS = "(calls that wait for a commit)"
@@ -227,7 +228,7 @@ _CONTAINERS = (list, dict, set, deque, bytearray, io.StringIO, io.BytesIO)
 class _Pickler(pickle.Pickler):
     def __init__(self, stream: io.BytesIO, task: object) -> None:
         super().__init__(stream, protocol=5)
-        self.dispatch_table = {**copyreg.dispatch_table, np.ndarray: reduced}
+        self.dispatch_table = {**copyreg.dispatch_table, **portable_reducers, np.ndarray: reduced}
         self._task = task
 
     def persistent_id(self, thing: Any) -> str | None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.errors import EpochAborted
+from taskgraph.graph.driver import DriverVariables
 from taskgraph.snapshots.takeover import build_patiently
 from tests.scripts import LIMIT_S, run, start
 
@@ -81,6 +82,11 @@ def test_a_task_that_nobody_can_build_is_saved_from_its_snapshot(data, options, 
     done = run(PROGRAM, cwd=data, checkpoint="saved", ranks=None)
     assert is_right(done) and re.search("goes on at epoch (8|9|10)", done.stderr), done
     assert "other values" not in done.stderr
+
+
+def test_only_the_lists_that_name_files_tell_jobs_apart(data):
+    variables = {"data": data, "names": ["part-0"], "sets": {"train": [data / "part-1"]}, "hosts": ["a.org"], "no": []}
+    assert DriverVariables(variables, None).lists_of_files().keys() == {"names", "sets['train']"}
 
 
 def test_new_ranks_that_find_another_file_do_not_take_over(data):

@@ -21,7 +21,10 @@ from taskgraph.adapters.arrays import (
     RestoredAllocation,
     SavedAllocations,
     register_arrays,
+    register_devices,
+    selected_device,
 )
+from taskgraph.adapters.arrays import device as select_device
 
 cupy: Any = import_module("cupy")
 
@@ -47,6 +50,21 @@ class CupyMemory(DeviceAllocation):
         with cupy.cuda.Device(int(device.removeprefix("cupy:"))):
             return cls(cupy.cuda.alloc(nbytes).mem)
 
+    @staticmethod
+    def own_device() -> Any:
+        """Return the device of this process. Pickles refer to this function."""
+        return select_device("cupy")
+
+    @property
+    def saved_device(self) -> str:
+        """The name of the device, without a number if it is that of this process."""
+        return "cupy" if _is_own(self.memory.device_id) else self.device
+
+    @classmethod
+    def restored_device(cls, saved: str) -> str:
+        """Return the name with a number."""
+        return saved if ":" in saved else f"cupy:{cls.own_device().id}"
+
     def _read_into(self, target: NDArray[np.uint8]) -> None:
         with cupy.cuda.Device(self.memory.device_id) as device:
             device.synchronize()
@@ -58,6 +76,20 @@ class CupyMemory(DeviceAllocation):
             device.synchronize()
             cupy.cuda.MemoryPointer(self.memory, 0).copy_from_host(source.ctypes.data, source.nbytes)
             device.synchronize()
+
+
+def _select(local_rank: int) -> Any:
+    device = cupy.cuda.Device(local_rank % cupy.cuda.runtime.getDeviceCount())
+    device.use()
+    return device
+
+
+def _is_own(number: int) -> bool:
+    return getattr(selected_device("cupy"), "id", None) == number
+
+
+def _reduce_device(device: Any) -> Reduced:
+    return (CupyMemory.own_device, ()) if _is_own(device.id) else (cupy.cuda.Device, (device.id,))
 
 
 def _offset(array: Any) -> int:
@@ -138,5 +170,7 @@ def _fault_in(error: BaseException) -> Cause | None:
 
 
 declare("cupy.ndarray", kind=_Array(), numbers=Numbers(lambda one: checksum(one.get()), lambda one: one.nbytes))
+declare(lambda cls: cls is cupy.cuda.Device, reduce=_reduce_device)
+register_devices("cupy", _select)
 register_arrays(shared_memory=_Views, uses_devices=lambda: True, fault=_fault_in)
 register_generators("cupy", _Random())

@@ -12,7 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.adapters import Reduced, declare
-from taskgraph.adapters.arrays import ArrayContent, Readable, register_arrays
+from taskgraph.adapters.arrays import ArrayContent, Readable, register_arrays, register_devices, selected_device
+from taskgraph.adapters.arrays import device as select_device
 from taskgraph.errors import UsageError
 
 jax: Any = import_module("jax")
@@ -54,7 +55,9 @@ def _array(shape: tuple[int, ...], dtype: Any, is_weak: bool, sharding: Any, sha
     return array
 
 
-def _device(platform: str, number: int) -> Any:
+def _device(platform: str, number: int | None) -> Any:
+    if number is None:
+        return select_device("jax")
     for device in jax.devices(platform):
         if device.id == number:
             return device
@@ -63,11 +66,22 @@ def _device(platform: str, number: int) -> Any:
     )
 
 
+def _reduce_device(device: Any) -> Reduced:
+    return _device, (device.platform, None if device == selected_device("jax") else device.id)
+
+
+def _select(local_rank: int) -> Any:
+    device = jax.local_devices()[local_rank % jax.local_device_count()]
+    jax.config.update("jax_default_device", device)
+    return device
+
+
 def _uses_devices() -> bool:
     return bool(jax._src.xla_bridge.backends_are_initialized() and jax.default_backend() != "cpu")
 
 
 declare(lambda cls: cls.__name__ == "PjitFunction", caller=True)
 declare(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), reduce_state=_reduce_array)
-declare("jax.Device", reduce=lambda device: (_device, (device.platform, device.id)))
+declare("jax.Device", reduce=_reduce_device)
+register_devices("jax", _select)
 register_arrays(uses_devices=_uses_devices)

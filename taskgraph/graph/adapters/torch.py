@@ -12,6 +12,8 @@ TYPES = (torch.Tensor, torch.nn.Parameter)
 
 _ALIGNMENT = 64
 """That of PyTorch's own memory. The rounding of some kernels depends on it, so it must not depend on the way."""
+_CHUNK = 1 << 22
+"""So many elements of two pieces are on a device at a time, to be added there."""
 
 
 def reduce(tensor: Any) -> Any:
@@ -35,6 +37,14 @@ def copy(tensor: Any) -> Any:
     return dense.permute(_inverse(order)).detach().requires_grad_(tensor.requires_grad)
 
 
+def add_in_place(left: Any, right: Any, out: Any) -> Any:
+    """Return the sum of two tensors in `out`, which is one of them. None: it would differ from a new tensor."""
+    if not all(type(one) is torch.Tensor and _is_plain(one) and not one.requires_grad for one in (left, right)):
+        return None
+    forms = {(one.dtype, one.device, one.shape, one.stride()) for one in (left, right)}
+    return torch.add(left, right, out=out) if len(forms) == 1 and not out.is_inference() else None
+
+
 def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
     """Return the maximum or the minimum of two tensors. A number may stand in for one."""
     device = (left if isinstance(left, torch.Tensor) else right).device
@@ -43,12 +53,13 @@ def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
 
 
 class TensorDtype(NamedTuple):
-    """Tensors of one dtype, while they are summed in pieces (`taskgraph._native.packing`).
+    """Tensors of one dtype and device, while they are summed in pieces (`taskgraph._native.packing`).
 
     NumPy lacks some dtypes of PyTorch, such as bfloat16. So the pieces are arrays of integers of the same size.
     """
 
     tensor_dtype: Any
+    device: str = "cpu"
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -61,29 +72,32 @@ class TensorDtype(NamedTuple):
         return data.view(self.dtype)
 
     def add(self, left: NDArray[Any], right: NDArray[Any], out: NDArray[Any] | None) -> NDArray[Any]:
-        """Return the sum of two pieces."""
+        """Return the sum of two pieces. Their device adds them, since its NaNs differ from those of the host."""
         out = np.empty_like(left) if out is None else out
         first, second, total = (torch.from_numpy(piece).view(self.tensor_dtype) for piece in (left, right, out))
-        torch.add(first, second, out=total)
+        if self.device == "cpu":
+            torch.add(first, second, out=total)
+        else:
+            for one, other, target in zip(first.split(_CHUNK), second.split(_CHUNK), total.split(_CHUNK), strict=True):
+                target.copy_(one.to(self.device).add_(other.to(self.device)))
         return out
 
     def rebuild(self, flat: NDArray[Any], shape: tuple[int, ...], order: tuple[int, ...]) -> Any:
         """Return a tensor of some shape, whose axes lie in `flat` in the given order."""
         dense_shape = tuple(shape[axis] for axis in order)
-        return _rebuild(flat.view(np.uint8), self.tensor_dtype, dense_shape, list(order), "cpu", False, False)
+        return _rebuild(flat.view(np.uint8), self.tensor_dtype, dense_shape, list(order), self.device, False, False)
 
 
 def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorDtype, tuple[int, ...]] | None:
     """Return the kind of a tensor and the order of its axes, or None if pieces might give other bits than the whole.
 
-    The maximum of 0.0 and -0.0 depends on whether an item is in the vectorized part of a loop, and the sum of a GPU
-    has other NaNs than that of the host.
+    The maximum of 0.0 and -0.0 depends on whether an item is in the vectorized part of a loop.
     """
     if ufunc is not np.add or type(tensor) is not torch.Tensor or not _is_plain(tensor) or tensor.requires_grad:
         return None
-    if tensor.device.type != "cpu" or tensor.is_complex() or tensor.dtype is torch.bool or not tensor.numel():
+    if tensor.is_complex() or tensor.dtype is torch.bool or not tensor.numel():
         return None
-    return TensorDtype(tensor.dtype), tuple(_order_in_memory(tensor))
+    return TensorDtype(tensor.dtype, _device_name(tensor.device)), tuple(_order_in_memory(tensor))
 
 
 def _is_plain(tensor: Any) -> bool:

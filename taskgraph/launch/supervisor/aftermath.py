@@ -44,7 +44,9 @@ class Aftermath:
     def failure_in(self, running: Running, ended: EndedAttempt) -> HostFailure | None:
         """Return on which host an attempt has failed, if that is known."""
         attempt = running.attempt
-        may_have_notes = attempt.has_state or self._launch.torch or self._launch.is_on_this_machine
+        may_have_notes = (
+            attempt.has_state or attempt.has_devices or self._launch.torch or self._launch.is_on_this_machine
+        )
         if ended.boundary is not None or ended.met or not may_have_notes or ended.interrupted:
             return attempt.latest_job().failure()
         running.end()

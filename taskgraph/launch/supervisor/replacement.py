@@ -115,6 +115,7 @@ class Replacement:
     def _offered(self, pulse: Pulse) -> Plan | None:
         """Return the best plan for the hosts that have last answered. A thread asks them, since some may be silent."""
         attempt = self._running.attempt
+        self._launch.has_devices = attempt.has_devices
 
         def plan() -> Plan:
             return self._launch.plan(

@@ -19,7 +19,7 @@ from taskgraph.adapters import (
     replace_function,
     when_steps_begin,
 )
-from taskgraph.adapters.arrays import register_arrays
+from taskgraph.adapters.arrays import register_arrays, register_devices
 from taskgraph.adapters.libraries._schedules import layout_of_schedule
 from taskgraph.adapters.libraries.torch import accelerators, cursor, saving, workers
 from taskgraph.adapters.libraries.torch.distributed import (
@@ -30,6 +30,7 @@ from taskgraph.adapters.libraries.torch.distributed import (
     reduce_distributed,
     shared_by_replicated,
 )
+from taskgraph.adapters.libraries.torch.storages import reduce_device, reduce_pending
 from taskgraph.adapters.libraries.torch.tensors import (
     Storages,
     TensorKind,
@@ -79,6 +80,7 @@ _TENSOR = TensorKind()
 
 declare(lambda cls: cls is torch.Tensor, kind=_TENSOR, numbers=Numbers(digest_of, size_of, arrays_of))
 declare("torch.Tensor", kind=_TENSOR, numbers=Numbers(digest_of, size_of))
+declare("torch.device", reduce=reduce_device)
 declare("torch.Generator", kind=_Generator())
 declare("torch.utils.hooks.RemovableHandle", restored=False)  # a checkpoint may have a wrong table
 declare("torch.nn.Module", state_dict=state_of_module, by_attributes=True)
@@ -137,6 +139,7 @@ for _package in "torch._dynamo", "torch._inductor", "torch._functorch":
     declare_package(_package, compiles=True)
 register_generators("torch", accelerators.DefaultGenerators())
 register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, fault=accelerators.fault_in)
+register_devices("torch", accelerators.select_device, {torch.Tensor: reduce_pending, torch.device: reduce_device})
 register_cursor(cursor.cursor_for)
 register_batching(cursor.batching_of)
 when_steps_begin(saving.announce_saves)

@@ -1,4 +1,4 @@
-"""The generators of random numbers of the CPU and of each device, and what the exceptions of a device mean."""
+"""The device of a rank, the generators of random numbers of all devices, and what their exceptions mean."""
 
 from __future__ import annotations
 
@@ -54,6 +54,15 @@ def _devices() -> Any:
     """Return the module of the accelerator, such as `torch.cuda`, or None."""
     accelerator = torch.accelerator.current_accelerator() if hasattr(torch, "accelerator") else None
     return None if accelerator is None else torch.get_device_module(accelerator)
+
+
+def select_device(local_rank: int) -> Any:
+    """Make the device of a rank the current one, and return it."""
+    if _devices() is None or not torch.accelerator.is_available():
+        return torch.device("cpu")
+    index = local_rank % torch.accelerator.device_count()
+    torch.accelerator.set_device_index(index)
+    return torch.device(torch.accelerator.current_accelerator().type, index)
 
 
 def uses_devices() -> bool:

@@ -8,7 +8,8 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.adapters.arrays import DeviceAllocation, RestoredAllocation
+from taskgraph.adapters.arrays import DeviceAllocation, RestoredAllocation, selected_device
+from taskgraph.adapters.arrays import device as select_device
 
 torch: Any = import_module("torch")
 
@@ -83,6 +84,26 @@ class DeviceStorage(DeviceAllocation):
         """Allocate a storage."""
         return cls(torch.empty(nbytes, dtype=torch.uint8, device=device).untyped_storage())
 
+    @staticmethod
+    def own_device() -> Any:
+        """Return the device of this process. Pickles refer to this function."""
+        return select_device("torch")
+
+    @staticmethod
+    def on_own_device(tensor: Any, requires_grad: bool) -> Any:
+        """Return a tensor of the CPU on the device of this process. Pickles refer to this function."""
+        return tensor.to(select_device("torch")).requires_grad_(requires_grad)
+
+    @property
+    def saved_device(self) -> str:
+        """The name of the device, without a number if it is that of this process."""
+        return str(self.storage.device.type) if self.storage.device == selected_device("torch") else self.device
+
+    @classmethod
+    def restored_device(cls, saved: str) -> str:
+        """Return the name with a number."""
+        return saved if ":" in saved else f"{saved}:{cls.own_device().index or 0}"
+
     def _read_into(self, target: NDArray[np.uint8]) -> None:
         torch.accelerator.synchronize(self.device)  # a copy waits only for the current stream
         torch.from_numpy(target).copy_(view_of(self.storage, torch.uint8))
@@ -92,6 +113,19 @@ class DeviceStorage(DeviceAllocation):
         torch.accelerator.synchronize(self.device)
         writable = np.asarray(_Writable(source))
         view_of(self.storage, torch.uint8).copy_(torch.from_numpy(writable))
+
+
+def reduce_device(device: Any) -> Any:
+    """Return how to make a ``torch.device`` again, in any process."""
+    is_own = device.index is not None and device == selected_device("torch")
+    return (DeviceStorage.own_device, ()) if is_own else device.__reduce__()
+
+
+def reduce_pending(tensor: Any) -> Any:
+    """Return how to make a tensor again, in any process. PyTorch's own pickle has the number of its device."""
+    if tensor.is_cpu or vars(tensor) or tensor.device != selected_device("torch"):
+        return tensor.__reduce_ex__(5)
+    return DeviceStorage.on_own_device, (tensor.detach().cpu(), tensor.requires_grad)
 
 
 class _Writable:

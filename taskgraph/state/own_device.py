@@ -1,0 +1,64 @@
+"""The device of this process. What a task has there belongs on the device of whichever process runs the task."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from taskgraph.errors import UsageError
+from taskgraph.state.adapter import libraries, load_adapters
+from taskgraph.system.launcher import local_rank_in
+
+_selected: dict[str, Any] = {}
+"""The devices that the program has asked for, by library."""
+
+
+def device(library: str | None = None) -> Any:
+    """Return the device of this process, and make it the library's current one.
+
+    The ranks of a machine take its visible devices in turn. State on this device is restored onto the device of the
+    process that takes it over.
+
+    Parameters
+    ----------
+    library
+        The name of its module. By default, that of the first call, or else the only one imported.
+
+    Returns
+    -------
+    object
+        The library's own object for a device. Without an accelerator it is the CPU, if the library can use that.
+
+    Raises
+    ------
+    UsageError
+        The program has not imported the library, or it is not clear which one is meant.
+    """
+    load_adapters()
+    imported = sorted(libraries.select_device)
+    if library is None and len(imported) > 1 and not _selected:
+        raise UsageError(f"{' and '.join(imported)} each have devices: choose by tg.device({imported[-1]!r}) first")
+    library = next(iter(_selected or imported), None) if library is None else library
+    if library is None or library not in imported:
+        raise UsageError(
+            f"tg.device({'' if library is None else repr(library)}) needs a library with devices, and the program has "
+            f"imported {' and '.join(imported) or 'none'}: import the one that you use first"
+        )
+    _selected[library] = libraries.select_device[library](local_rank_in(os.environ))
+    return _selected[library]
+
+
+def selected_device(library: str) -> Any:
+    """Return what `taskgraph.device` has returned for a library, or None if the program has not asked."""
+    return _selected.get(library)
+
+
+def is_own_device(value: object) -> bool:
+    """Return whether a value names the device of this process. It then counts as equal in all processes."""
+    return bool(_selected) and any(type(value) is type(own) and value == own for own in _selected.values())
+
+
+def uses_devices() -> bool:
+    """Return whether this process computes on devices."""
+    load_adapters()
+    return any(uses() for uses in libraries.uses_devices)
