@@ -37,6 +37,7 @@ _NAME_RULE = "a valid name: use letters, digits, '_', '.', '-'"
 _NAME = takes.matching(JOB_NAME.pattern, f"{_NAME_RULE}, a letter or digit first, at most 64 characters")
 _INPUTS = takes.Domain("a tuple: set it in the driver, by Job(inputs=...)", lambda value: isinstance(value, tuple))
 _LOCAL_PATH = takes.matching(r"(?!\w+://)[^\0]{1,4096}", "a path on a file system, such as 'log.csv'")
+_MOST_REPLAYED = 1000
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
 
 
@@ -105,7 +106,7 @@ class CheckPlan(NamedTuple):
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
         store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None}
-        silent = {"progress": "off", "record": None, "log": None}
+        silent = {"progress": "off", "record": None, "log": None, "replay": "off"}
         return store | silent | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": ""}
 
 
@@ -142,6 +143,12 @@ class Config:
     """Epochs between snapshots; `'auto'` and `None` [adapt to their cost](graphs.md#how-often-state-is-saved)."""
     lazy_backups: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
     """Backups keep only snapshots, and run `init` when they take over; `None`: if the job uses GPUs."""
+    retries: Annotated[int, takes.integer(0), ProgramKind.GRAPH] = 0
+    """How often to [try again](replay.md#retries) after an exception in a task."""
+    replay: Annotated[str, takes.REPLAY, ProgramKind.GRAPH] = "on"
+    """Whether a failing task leaves [a replay](replay.md); `'3:100-104'` also records these epochs of task 3."""
+    replay_timeout_s: Annotated[float, takes.seconds(0.1, 86400), ProgramKind.GRAPH] = 120.0
+    """How long a failed job may take to record it."""
 
     # Protection
     name: Annotated[str, _NAME]
@@ -247,6 +254,18 @@ class Config:
             raise UsageError(f"record={self.record!r} needs watch=1: a job that is not watched has no record")
         self._check_checkpoints()
         self._check_etcd()
+        self._check_replay()
+
+    def _check_replay(self) -> None:
+        if self.replay_range is None:
+            return
+        task, epochs = self.replay_range
+        if task >= self.num_tasks:
+            raise UsageError(f"replay={self.replay!r} names task {task}: the tasks are 0 to {self.num_tasks - 1}")
+        if not 0 < epochs.stop - epochs.start <= _MOST_REPLAYED:
+            raise UsageError(f"replay={self.replay!r} is no short range: name 1 to {_MOST_REPLAYED} epochs, ascending")
+        if self.epochs is not None and epochs.start >= self.epochs:
+            raise UsageError(f"replay={self.replay!r} is beyond the job's end: the epochs are 0 to {self.epochs - 1}")
 
     def _check_checkpoints(self) -> None:
         if self.checkpoint_every != "auto" and self.checkpoint_every_s is not None:
@@ -284,6 +303,12 @@ class Config:
     def snapshot_grid(self) -> int | None:
         """The number of epochs between two snapshots; None if they are paced."""
         return None if self.protect_every == "auto" else self.protect_every
+
+    @property
+    def replay_range(self) -> tuple[int, range] | None:
+        """The task and the epochs that `replay` asks for, or None."""
+        numbers = [int(number) for number in re.findall(r"\d+", self.replay)]
+        return (numbers[0], range(numbers[1], numbers[-1] + 1)) if numbers else None
 
     @property
     def check_plan(self) -> CheckPlan | None:

@@ -119,6 +119,15 @@ def _endpoints(value: object) -> object:
     return tuple(value) if isinstance(value, Sequence) else value
 
 
+def _task_and_epochs(value: object) -> object:
+    match value:
+        case [task, range(step=1) as epochs]:
+            return f"{task}:{epochs.start}-{epochs.stop - 1}"
+        case [task, epoch]:
+            return f"{task}:{epoch}"
+    return value
+
+
 _FLAG = Domain(
     "yes or no: write 1, yes, true or on, or 0, no, false or off",
     accepts=lambda value: not isinstance(value, str),
@@ -131,5 +140,7 @@ LOCATION = matching(r"[^\0]{1,4096}", "a path or a URL of 1 to 4096 characters")
 FILE = Domain("a file that can be read", lambda value: LOCATION.accepts(value) and os.access(value, os.R_OK))
 PATHS = switchable(Domain("False or a list of paths, such as ['results']", _are_paths, _paths), True, False)
 ENDPOINTS = Domain("'host:port,...' or a sequence of endpoints", lambda value: isinstance(value, tuple), _endpoints)
+_REPLAY = matching(r" *\d+ *: *\d+ *(- *\d+ *)?", "on, off, or a task and its epochs, such as '3:100' or '3:100-104'")
+REPLAY = switchable(_REPLAY._replace(convert=_task_and_epochs, words=("on", "off")), "on", "off")
 EPOCHS = integer(1)._replace(wanted="an integer or 'auto'; max_lost_s takes a time", words=("auto",))
 INTERVAL = EPOCHS._replace(wanted="an integer, 'auto', or a time such as 10m", convert=_interval)

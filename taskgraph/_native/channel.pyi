@@ -17,6 +17,8 @@ __pyx_capi__: dict[str, object]
 
 _Value = TypeVar("_Value")
 
+put_observers: dict[OutboundChannel, Callable[[object], None]]
+
 class _Copies(Protocol):
     def copy(self, value: object) -> object: ...
 

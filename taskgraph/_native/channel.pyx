@@ -88,6 +88,10 @@ def _references_of_a_temporary():
 # take a user's variable for a temporary and make it read-only. With -1 every array is copied.
 cdef Py_ssize_t temporary_refcount = _references_of_a_temporary()
 
+# For replays: by out channel, a function that sees each value before it is sent.
+cdef dict observers = {}
+put_observers = observers
+
 cdef enum:
     MOST_KEPT = 1 << 20     # a longer temporary array is copied: until it is sent, malloc could not reuse its memory
 
@@ -268,6 +272,8 @@ cdef class OutboundChannel:
                 f"was put a second value in epoch {epoch.number}: a channel carries one value per epoch"
             )
             raise epoch.mistake
+        if len(observers) and self in observers:
+            observers[self](value)
         if type(value) is not ndarray:
             if isinstance(value, memoryview):
                 raise self.put_error("was put a memoryview, which cannot be sent with its type: "

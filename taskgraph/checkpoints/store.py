@@ -8,6 +8,7 @@
     <url>/<job>/<boundary>.<run>.<generation>/manifest      put in place last (`taskgraph.protocol.checkpoints`)
     <url>/<job>/finished.<run>                              the job that began with this run has finished
     <url>/<job>/verdict.json                                the result of the last check (`taskgraph.protocol.verdict`)
+    <url>/<job>/task-<id>-epoch-<epoch>.replay              a replay (`taskgraph.graph.replay.file`)
     <url>/<job>/live.<run>                                  renewed while the run lives (`protocol.single_run`)
 
 A file gets its name only when it is complete: it is renamed, or the store shows an object only after its upload. This
@@ -435,6 +436,19 @@ class CheckpointStore:
         with self._converted_errors("store the result of the check"):
             self._make(self.path)
             self._put_bytes(f"{self.path}/{_VERDICT}", text.encode())
+
+    def put_replay(self, task: TaskId, epoch: int, write: Callable[[Any], object]) -> str:
+        """Store the replay that a function writes to a stream. Return its path or URL."""
+
+        def fill(stream: Any) -> bool:
+            write(stream)
+            return True
+
+        file = f"task-{task}-epoch-{epoch}.replay"
+        with self._converted_errors(f"write {file}"):
+            self._make(self.path)
+            self._put(f"{self.path}/{file}", fill)
+        return f"{self.path}/{file}" if self._is_local else f"{self.url.rstrip('/')}/{self.job}/{file}"
 
     def forget(self, origin: str) -> None:
         """Remove the mark that `finish` has made."""

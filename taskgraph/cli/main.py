@@ -20,6 +20,7 @@ _MODULES = {
     "kubernetes": "taskgraph.cli.kubernetes",
     "log": "taskgraph.cli.log",
     "pbs": "taskgraph.cli.batch",
+    "replay": "taskgraph.cli.replay",
     "report": "taskgraph.cli.report",
     "run": "taskgraph.cli.run",
     "save": "taskgraph.cli.control",

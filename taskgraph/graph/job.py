@@ -29,7 +29,7 @@ from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks
+from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
@@ -45,6 +45,12 @@ _NOT_STARTED = (
 )
 
 log = logging.getLogger(__name__)
+
+before_start: list[Callable[[Job], None]] = []
+"""Called with each job that is about to start. ``taskgraph replay`` takes over there."""
+
+_started: list[str] = []
+"""The names of the jobs that this program has started."""
 
 
 class Job(BaseJob):
@@ -102,6 +108,7 @@ class Job(BaseJob):
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
     _is_main: bool | None = None
+    _position = 0
 
     def __init__(
         self,
@@ -204,6 +211,12 @@ class Job(BaseJob):
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
 
+    def _before_start(self) -> None:
+        for call in before_start:
+            call(self)
+        self._position = len(_started)
+        _started.append(self.config.name)
+
     def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
         self._encoded, self._results, self._is_main, self._number = None, None, False, None
         return _GraphDefinition(self, build)
@@ -244,6 +257,11 @@ class _GraphDefinition(JobDefinition):
 
     def audit(self) -> Audit:
         return GraphAudit(self._variables, self, self._board)
+
+    def recorder(self) -> ReplayRecorder:
+        from taskgraph.graph.replay.recorder import TaskRecorder  # few jobs need it
+
+        return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task

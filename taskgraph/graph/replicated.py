@@ -103,12 +103,13 @@ class ReplicatedObject(ReplicatedState):
         """Make a call, unless another task of this process has."""
         if self._last_update == (call.epoch, call.number):
             return
-        self._last_update, self._saved = (call.epoch, call.number), None
+        self._saved = None
         self._look_for_writes()
         key = self._config.seed, self.id.name, call.epoch, call.number
         keywords = {"rng": np.random.default_rng(seed_of(key))} if call.rng else {}
         function = partial(call.function, self.value, *[end.get(call.copy) for end in ins[1:]], **keywords)
         result = call_seeded(key, function) if self._config.random_streams else function()
+        self._last_update = call.epoch, call.number  # not earlier: an exception is that of each task, for its replay
         if result is not None and result is not self.value:
             if type(result) is not type(self.value):
                 raise UsageError(

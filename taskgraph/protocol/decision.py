@@ -19,6 +19,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout
+from taskgraph.protocol.retries import Retry
 from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
 
@@ -46,6 +47,8 @@ class Decision:
         The epochs that had run ahead and are repeated in lockstep, or None.
     disputed
         The boundary at which replicas have last disagreed (`taskgraph.protocol.agreement`), or -1.
+    retry
+        The last exception for which the job has gone back (`taskgraph.protocol.retries`), or None.
     boundary
         The boundary to resume from.
     holders
@@ -89,6 +92,7 @@ class Decision:
     lookahead: int = 0
     repeat: Repeat | None = None
     disputed: Epoch = -1
+    retry: Retry | None = None
     boundary: Epoch
     holders: tuple[frozenset[Host], ...]
     rebuild: tuple[TaskId, ...] = ()
@@ -123,6 +127,11 @@ class Decision:
         return not generations_before(self.generation)
 
     @property
+    def recording(self) -> Retry | None:
+        """The exception that ends the job, if this generation only records its replay."""
+        return self.retry if self.retry is not None and self.retry.records else None
+
+    @property
     def history(self) -> History:
         """The resume boundaries that this decision records, by generation."""
         return {**dict(self.earlier), self.generation: self.boundary}
@@ -145,6 +154,7 @@ class Decision:
                 "lookahead": self.lookahead,
                 "repeat": self.repeat,
                 "disputed": self.disputed,
+                "retry": self.retry,
                 "boundary": self.boundary,
                 "holders": _counted(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
@@ -187,6 +197,7 @@ class Decision:
                 lookahead=int(read.get("lookahead", 0)),
                 repeat=Repeat(*map(int, read["repeat"])) if read.get("repeat") else None,
                 disputed=int(read.get("disputed", -1)),
+                retry=Retry(*read["retry"]) if read.get("retry") else None,
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
                 rebuild=_between(read["rebuild"]),

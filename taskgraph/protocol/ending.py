@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import typed_json
@@ -33,7 +33,7 @@ class Ending:
     details
         The traceback of user code, as text, or empty.
     saved
-        What a job that ends because of an error has saved for its next run, or empty.
+        What a job that ends because of an error has saved for its next run and for a replay, one message in each line.
     lost
         Whether only the state in memory was lost. Another attempt may then find a checkpoint or snapshots to resume
         from.
@@ -66,6 +66,10 @@ class Ending:
     def decode(cls, value: bytes) -> Ending:
         """Read the value of the key ``status``. Raises ValueError if it is invalid."""
         return typed_json.loads(cls, value)
+
+    def with_note(self, note: str) -> Ending:
+        """Return this ending with a further message in `saved`."""
+        return replace(self, saved=f"{self.saved}\n{note}".strip())
 
     def describe(self) -> str:
         """Return the message in one line, with rank, task, epoch and channel if they are known."""

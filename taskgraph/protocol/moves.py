@@ -21,6 +21,7 @@ from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Host, Rank
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout, relocate
+from taskgraph.protocol.retries import Retry
 from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread
 
@@ -41,6 +42,8 @@ class Move:
         If this is given, no task moves either, and the job goes on with this lookahead.
     disputed
         If this is a boundary, no task moves either: the job goes back, because replicas differ there.
+    retry
+        If this is given, no task moves either: the job goes back, because a task has raised an exception.
     """
 
     primaries: tuple[Rank, ...]
@@ -49,26 +52,26 @@ class Move:
     repeat: Repeat | None = None
     lookahead: int | None = None
     disputed: Epoch = -1
+    retry: Retry | None = None
 
     @property
     def only_goes_back(self) -> bool:
         """Whether no task is to move."""
-        return self.repeat is not None or self.lookahead is not None or self.disputed >= 0
+        return self.repeat is not None or self.lookahead is not None or self.disputed >= 0 or self.retry is not None
 
     def encode(self) -> bytes:
         """Return the value of the key ``gen/<g>/move``."""
         fields = counted(self.primaries), counted(self.weights), self.why, self.repeat, self.lookahead, self.disputed
-        return zlib.compress(json.dumps(fields).encode())
+        return zlib.compress(json.dumps([*fields, self.retry]).encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Move:
         """Read the value of such a key. Raises ValueError if it is invalid."""
         try:
-            primaries, weights, why, repeat, lookahead, disputed = json.loads(zlib.decompress(value))
+            primaries, weights, why, repeat, lookahead, disputed, retry = json.loads(zlib.decompress(value))
             repeat = Repeat(*map(int, repeat)) if repeat else None
-            return cls(
-                spread(primaries), spread(weights), str(why), repeat, lookahead and int(lookahead), int(disputed)
-            )
+            lookahead, retry = lookahead and int(lookahead), retry and Retry(*retry)
+            return cls(spread(primaries), spread(weights), str(why), repeat, lookahead, int(disputed), retry)
         except (TypeError, ValueError, zlib.error) as error:
             raise ValueError(f"not a move: {value[:80]!r}") from error
 

@@ -347,6 +347,7 @@ def decide(
         lookahead=move.lookahead if move is not None and move.lookahead else before.lookahead,
         repeat=repeat,
         disputed=max(before.disputed, -1 if move is None else move.disputed),
+        retry=before.retry if move is None or move.retry is None else move.retry._replace(boundary=found.boundary),
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,

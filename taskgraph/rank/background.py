@@ -232,12 +232,12 @@ class BackgroundThreads:
         if not decision.is_first:
             reached = self._rank_status.reached(self._site.index)
             self.account.resumed(decision, time.time() if reached is None else reached[1])
-        if self._checkpointing is not None:
+        if self._checkpointing is not None and decision.recording is None:
             self._checkpointing.adopted(decision, self._history_up_to(decision))
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""
-        if self._checkpointing is not None:
+        if self._checkpointing is not None and decision.recording is None:
             self._checkpointing.restoring(decision, self._history_up_to(decision))
 
     def _history_up_to(self, decision: Decision) -> History:

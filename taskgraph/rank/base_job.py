@@ -154,6 +154,7 @@ class BaseJob:
         Exception
             In a job with a single process, any exception of user code, unchanged.
         """
+        self._before_start()
         program = self.program()
         number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
         if number is not None:
@@ -175,6 +176,9 @@ class BaseJob:
         if not status and number is not None:
             number.finish()
         return status
+
+    def _before_start(self) -> None:
+        pass
 
     def _reporter(self, launched: Launched | None) -> Reporter:
         return Reporter(self.config, launched)

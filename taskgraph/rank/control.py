@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -24,6 +25,7 @@ from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.moves import Move
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.retries import Retry, RetryOver
 from taskgraph.protocol.tombstone import Evidence
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.exit import exit_forked_child, exit_now
@@ -69,6 +71,8 @@ class RankControl(Control):
         Returns the ledger of the run, given its last position.
     on_recovered, on_finishing
         Called on each rank after a recovery, and when its last epoch is finished.
+    replay_timeout_s
+        How long a job that has failed may take to record a replay.
     """
 
     def __init__(
@@ -94,6 +98,7 @@ class RankControl(Control):
         on_recovered: Callable[[Recovered], None] = lambda recovered: None,
         on_finishing: Callable[[], None] = lambda: None,
         on_beat: Callable[[], None] = lambda: None,
+        replay_timeout_s: float = 0.0,
     ) -> None:
         self._rank = rank
         self._process = os.getpid()
@@ -117,6 +122,10 @@ class RankControl(Control):
         self._interrupted_at: JobPosition | None = None
         self._decision: Decision | None = None
         self._paused: Generation | None = None
+        self._replay_timeout_s = replay_timeout_s
+        self._replay_timer: threading.Timer | None = None
+        self._entered: Decision | None = None  # unlike `_decision`, also while the tasks are restored
+        self._is_recording = False
 
     @property
     def _speaks(self) -> bool:
@@ -136,11 +145,16 @@ class RankControl(Control):
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""
+        self._entered, self._is_recording = decision, decision.recording is not None
+        if decision.recording is None:  # a death or another move may have come before this rank's request
+            self._cancel_replay_timer()
+        elif decision.layout.primary(decision.recording.task) == self._rank:
+            self._start_replay_timer(self._retried_ending())
         self._restoring(decision)
 
     def resumed(self, decision: Decision) -> None:
         """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
-        self._decision = decision
+        self._decision = self._entered = decision
         self._adopted(decision)
         if not decision.is_first:
             recovered = self._timeline.resumed(decision, self._listener.decided_at, time.time())
@@ -151,8 +165,15 @@ class RankControl(Control):
                 self._observer.recovered(recovered)
             self._on_recovered(recovered)
 
-    def fail(self, error: BaseException, task: TaskId | None, epoch: Epoch | None, generation: Generation) -> None:
-        """End the job because of an error in the application. Print it if no other failure was first."""
+    def fail(
+        self,
+        error: BaseException,
+        task: TaskId | None,
+        epoch: Epoch | None,
+        generation: Generation,
+        retry: Retry | None = None,
+    ) -> None:
+        """End the job because of an error in the application, or go back. Print it if no other failure was first."""
         if os.getpid() != self._process:
             exit_forked_child(error)
         ending = self._loss_of_files() or ending_of_error(error, self._rank, task, epoch)
@@ -167,8 +188,49 @@ class RankControl(Control):
         if ending.is_of_device and self._can_be_replaced():
             say(f"the device of rank {self._rank} has failed with {ending.message}; the rank exits")
             os.kill(self._process, signal.SIGKILL)  # its library may hang in any cleanup
-        if not ending.lost or (ending.is_of_device and self._saves_after_fault):
-            ending = replace(ending, saved=self._save(generation) or "")
+        if isinstance(error, RetryOver):
+            ending = self._retried_ending().with_note(str(error))
+        elif self._is_recording:
+            ending = self._retried_ending().with_note(f"there is no replay: the repeat has failed: {ending.describe()}")
+        if ending.lost or not self._sidecar.has_etcd:
+            retry = None
+        can_save = not ending.lost or (ending.is_of_device and self._saves_after_fault)
+        if can_save and not self._is_recording and (retry is None or retry.records):
+            ending = ending.with_note(self._save(generation) or "")
+        if retry is None:
+            self._end(ending, error, generation)
+        else:
+            self._go_back(retry, ending)
+
+    def _go_back(self, retry: Retry, ending: Ending) -> None:
+        decision, retry = self._entered, retry._replace(ending=ending.encode().decode())
+        assert decision is not None
+        self.ask_move(decision.generation, Move(decision.layout.primaries, decision.weights, retry=retry))
+        if retry.records:
+            self._start_replay_timer(ending)
+
+    def _retried_ending(self) -> Ending:
+        assert self._entered is not None and self._entered.retry is not None
+        return Ending.decode(self._entered.retry.ending.encode())
+
+    def _start_replay_timer(self, ending: Ending) -> None:
+        """End the job when the time for its replay is over, even if user code or the store blocks the main thread."""
+
+        def give_up() -> None:
+            late = ending.with_note(f"the replay was not finished within replay_timeout_s={self._replay_timeout_s:g}")
+            self._sidecar.ask_end(late).add_done_callback(partial(report_if_first, self._observer, late))
+
+        if self._replay_timer is None:
+            self._replay_timer = threading.Timer(self._replay_timeout_s, give_up)
+            self._replay_timer.daemon = True
+            self._replay_timer.start()
+
+    def _cancel_replay_timer(self) -> None:
+        if self._replay_timer is not None:
+            self._replay_timer.cancel()
+            self._replay_timer = None
+
+    def _end(self, ending: Ending, error: BaseException, generation: Generation) -> None:
         accepted = self._sidecar.ask_end(ending, etcd_keys.must_be_current(self._rank, generation))
         try:
             if accepted.result(END_KNOWN_S):
@@ -187,6 +249,7 @@ class RankControl(Control):
             raise self._ended(first) from error
 
     def _ended(self, ending: Ending) -> JobEnded:
+        self._cancel_replay_timer()
         return JobEnded(ending, everywhere=self._sidecar.has_etcd)
 
     def conclude(self, generation: Generation, status: int) -> None:
@@ -206,7 +269,7 @@ class RankControl(Control):
 
         Raises EpochAborted if the job has ended or a new generation has begun.
         """
-        if self._gate.may_begin(epoch, committed):
+        if self._gate.may_begin(epoch, committed) or self._is_recording:  # the last checkpoint has shut the gate
             if self._timeline.is_behind:
                 self._timeline.epoch(epoch, time.time())
             return True

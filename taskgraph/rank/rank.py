@@ -404,6 +404,7 @@ def _worker(
         on_recovered=background.recovered,
         on_finishing=background.finishing,
         on_beat=background.account.beat,
+        replay_timeout_s=definition.config.replay_timeout_s,
     )
     if files is not None:
         files.handed_over = handed_over

@@ -11,6 +11,7 @@ from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest, inputs_of
 from taskgraph.protocol.placement import Placed
+from taskgraph.protocol.retries import Retry
 from taskgraph.protocol.stopping import epoch_at
 from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
@@ -77,6 +78,10 @@ class JobDefinition:
     def audit(self) -> Audit | None:
         """Return what looks for unprotected state on a rank, or None if the tasks do that themselves."""
         return None
+
+    def recorder(self) -> ReplayRecorder:
+        """Return what records replays on a rank. Called only in a graph, once one is wanted."""
+        raise NotImplementedError
 
     # ---- the tasks ----
 
@@ -147,6 +152,16 @@ class Board(Protocol):
 
     def before_relaunch(self, subject: str) -> list[bytes]:
         """Return the notes that an earlier attempt has left on a subject."""
+
+
+class ReplayRecorder(Protocol):
+    """Records replays of the tasks of a rank."""
+
+    def wrap(self, replica: Replica, task: Task, failed: Retry | None) -> Task:
+        """Return the object whose `set_epoch` is called in place of that of a task, given `Decision.recording`."""
+
+    def flush(self) -> None:
+        """Write what has been recorded."""
 
 
 class Audit(Protocol):

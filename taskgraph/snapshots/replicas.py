@@ -21,7 +21,8 @@ from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Restore
-from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.protocol.retries import Retry
+from taskgraph.snapshots.definition import JobDefinition, ReplayRecorder
 from taskgraph.snapshots.log import RankLog
 from taskgraph.snapshots.packs import as_piece
 from taskgraph.snapshots.protected_names import ProtectedNames
@@ -47,7 +48,8 @@ class HandedOver(NamedTuple):
     form: int
 
 
-def _copy_of(part: Any) -> bytearray:
+def copy_of_part(part: Any) -> bytearray:
+    """Return the bytes of a part of a snapshot."""
     piece = as_piece(part)
     return bytearray((piece.copy() if isinstance(piece, DeviceMemory) else piece).data)
 
@@ -124,6 +126,8 @@ class Replicas:
         What the tasks have logged.
     next_audit
         The epoch after which `audit` is due.
+    recording, recorder
+        `Decision.recording`, and what records replays; None until one is wanted.
     """
 
     def __init__(
@@ -153,6 +157,8 @@ class Replicas:
         self._with_calls: set[CommitCalls] = set()
         self._audit = definition.audit()
         self.next_audit: Epoch = sys.maxsize
+        self.recording: Retry | None = None
+        self.recorder: ReplayRecorder | None = None
 
     def __iter__(self) -> Iterator[Replica]:
         return iter(self._all.values())
@@ -271,7 +277,7 @@ class Replicas:
             self._runner.caller = task
             for array, part in zip(replica.arrays, parts, strict=False):
                 array[...] = part
-            replica.load([_copy_of(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
+            replica.load([copy_of_part(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
             self._runner.caller = None
             self._promote(replica, boundary, 1)
         self._list_primaries()
@@ -284,13 +290,19 @@ class Replicas:
         self.replicated.note_primaries(self.primaries)
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
-        self._tasks = [self._definition.wrap(replica.id, replica.task) for replica in self.primaries]
+        if self.recorder is None and (self.recording or self._definition.config.replay_range):
+            self.recorder = self._definition.recorder()
+        self._tasks = [self._wrapped(replica) for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
         self.bindings = [replica.names.bindings for replica in self.primaries]
         counts = Counter(id(replica.task) for replica in self._all.values())
         self._shared_tasks = {task for task, count in counts.items() if count > 1}
         for replica in self.primaries:
             self._set_context(replica, replica.context)
+
+    def _wrapped(self, replica: Replica) -> Task:
+        task = self._definition.wrap(replica.id, replica.task)
+        return task if self.recorder is None else self.recorder.wrap(replica, task, self.recording)
 
     def _set_context(self, replica: Replica, context: object) -> None:
         set_context(replica.task, AMBIGUOUS if id(replica.task) in self._shared_tasks else context)
@@ -467,6 +479,8 @@ class Replicas:
         """
         replica = self._all[task]
         if not replica.overrides_committed and not replica.calls:
+            return
+        if self.recording is not None:  # the run that resumes from the checkpoint makes these calls
             return
         self.shutdowns.callback = task, stop
         for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):

@@ -10,6 +10,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
 from taskgraph.protocol.moves import Move
+from taskgraph.protocol.retries import Retry
 
 NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
@@ -36,8 +37,15 @@ class Control:
     def resumed(self, decision: Decision) -> None:
         """Note that this rank has adopted a generation and restored its state."""
 
-    def fail(self, error: BaseException, task: TaskId | None, epoch: Epoch | None, generation: Generation) -> None:
-        """Report an error of user code or of the graph. Returns only if the error does not count: a failure came first.
+    def fail(
+        self,
+        error: BaseException,
+        task: TaskId | None,
+        epoch: Epoch | None,
+        generation: Generation,
+        retry: Retry | None = None,
+    ) -> None:
+        """Report an error of user code or of the graph. Returns if a failure came first, or the job makes the `retry`.
 
         Raises
         ------

@@ -26,6 +26,7 @@ from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.long_strides import LongStrides
 from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.engine.worker.pacer import Pacer
+from taskgraph.engine.worker.retries import Retries
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
 from taskgraph.ids import Epoch, Rank
@@ -80,6 +81,7 @@ class Epochs:
         self._copying, self._inbox, self._delays = copying, inbox, delays
         self._committer = copying.committer
         self.lookahead = Lookahead(rank, member, replicas, runner, transport, control)
+        self.retries = Retries(config, replicas, runner)
         self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
         is_timed = definition.config.needs.composes_graphs and bool(config.watch or config.balance)
@@ -277,7 +279,10 @@ class Epochs:
         if is_audited:
             replicas.before_audit()
         idle = self.composing.compose(epoch)
-        self._runner.run()
+        try:
+            self._runner.run()
+        except Exception as error:
+            self.retries.run_other_tasks(error)
         self._balance = self._runner.balance
         if replicas.has_delays and self._delays is not None:
             self._balance = (self._balance + self._delays.finish(epoch)) % 2**64

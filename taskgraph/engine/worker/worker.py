@@ -199,6 +199,8 @@ class Worker:
             raise
         finally:
             self.log.abandon()
+            if self._replicas.recorder is not None:
+                self._replicas.recorder.flush()
 
     def _run_generations(self) -> int:
         decision = self._decision
@@ -264,15 +266,20 @@ class Worker:
             self._definition.take_results(self._results.known, is_main=is_main)
 
     def _fail(self, error: BaseException) -> None:
-        """End the job because of an error, unless its epoch has run ahead or a failure came first."""
+        """End the job because of an error, unless a failure came first or the job goes back."""
         task, epoch = self.where()
-        early = self._epochs.lookahead.error
+        lookahead, retries = self._epochs.lookahead, self._epochs.retries
+        early, lookahead.error = lookahead.error, None
         if early is not None and early.error is error:
             task, epoch = early.task, early.epoch
-        elif self._decision.lookahead and self._inbox.is_computing and self._epochs.lookahead.puts_off(error, task):
+        elif self._decision.recording is None:
+            retries.note(error, task, is_computing=self._inbox.is_computing)
+            if self._decision.lookahead and self._inbox.is_computing and lookahead.puts_off(error, task):
+                return
+        elif retries.is_beside_recording(task):
             return
         try:
-            self._control.fail(error, task, epoch, self._member.generation)
+            self._control.fail(error, task, epoch, self._member.generation, retries.wanted(self._member.safe))
         except JobEnded as ended:
             self._pass_on(ended)
             raise
@@ -443,6 +450,7 @@ class Worker:
         calls_init = self._definition.config.needs.composes_graphs
         if calls_init and self._member.generation:
             self._control.restoring(self._decision)
+        self._epochs.retries.adopt(self._decision)
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
         if calls_init:
             self._copying.describe_tasks(self._decision)

@@ -40,7 +40,7 @@ def failure(ending: Ending) -> str:
         return ""
     reason = " ".join(ending.describe().split())  # one line, even if the message of an exception has several
     line = notice(f"{reason or 'the job ended'} (status {ending.status})")
-    return "\n".join(filter(None, [ending.details.rstrip(), ending.saved and notice(ending.saved), line]))
+    return "\n".join(filter(None, [ending.details.rstrip(), *map(notice, ending.saved.splitlines()), line]))
 
 
 SUMMARY_S = 2.0
@@ -87,8 +87,21 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
     )
 
 
+def _retry(recovered: Recovered, position: JobPosition) -> str:
+    """Return the message for a generation that goes back because of an exception. Empty for any other."""
+    retry = recovered.decision.retry
+    if retry is None or retry == recovered.before.retry:
+        return ""
+    if retry.records:
+        return f"task {retry.task} has failed: the job goes back to {position} to record a replay, and then ends"
+    error = " ".join(Ending.decode(retry.ending.encode()).describe().split())
+    return f"retry {retry.tries} ({retry.total} in all) goes back to {position}, after {error:.800}"
+
+
 def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
     """Return a move as the record has it; its text is the message. None if the decision has only prepared one."""
+    if text := _retry(recovered, position):
+        return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text)
     if (repeat := recovered.decision.repeat) is not None:
         reason = "an error, which may not count" if repeat.status == NO_END else "the epoch that called shutdown"
         text = (
@@ -206,6 +219,10 @@ class Reporter:
     def resumes(self, checkpoint: Name, where: str) -> None:
         """Print that the job resumes from a checkpoint."""
         self._print(resumption(checkpoint, where, self._unit))
+        if (wanted := self._config.replay_range) is not None and wanted[1].start < checkpoint.boundary:
+            self._print(
+                notice(f"replay={self._config.replay!r} records no earlier epoch: resume='never' starts afresh")
+            )
 
     def relaunched(self, number: int, decision: Decision) -> None:
         """Print where the job resumes after it was launched again."""
@@ -219,6 +236,8 @@ class Reporter:
             return
         warning = "" if outlives_ranks() else "; with these launcher flags the launcher may end the job now"
         position = self._resume_position(recovered.decision)
+        if retry := _retry(recovered, position):
+            self._print(notice(retry))
         self._print(recovery(recovered, position) + warning)
         slower = slowdown(recovered, is_supervised=self._config.supervised is not None)
         if slower and position.done != position.total:

@@ -1,0 +1,103 @@
+"""Observe what a task puts, and its state after each epoch. The real run and the replay do so in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from taskgraph._native.channel import put_observers
+from taskgraph.errors import CannotPickle
+from taskgraph.graph.replay.file import RecordedEpoch
+from taskgraph.graph.replicated import replicated_of
+from taskgraph.graph.values import GraphCodec
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group
+from taskgraph.protocol.retries import SET_EPOCH
+from taskgraph.rank.error_ending import describe_error
+from taskgraph.snapshots.replica import Replica
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.contents import ContentReader
+from taskgraph.state.digest import checksum
+from taskgraph.tasks.context import Context
+from taskgraph.tasks.processor import Compute, refuse_if_suspending
+from taskgraph.tasks.task import Task
+
+
+def name_of(channel: ChannelId | CollectiveId) -> str:
+    """Return the name of a channel in a replay. It is unique, although the text of a large group is abbreviated."""
+    if isinstance(channel, CollectiveId) and isinstance(channel.group, Group) and "..." in str(channel):
+        return f"{channel} #{checksum(list(channel.group)):x}"
+    return str(channel)
+
+
+def layout_of(replica: Replica) -> dict[str, str]:
+    """Describe each protected value of a task, as far as a snapshot depends on that."""
+    return {
+        name: f"{value.dtype}{list(value.shape)}{' in Fortran order' * np.isfortran(value)}"
+        if isinstance(value, np.ndarray)
+        else "object"
+        for name, value in replica.state.items()
+    }
+
+
+class ObservedTask(Task):
+    """Passes `set_epoch` on to a task, and describes that epoch in `seen`."""
+
+    def __init__(self, replica: Replica, task: Task) -> None:
+        self.replica, self._task, self.codec = replica, task, GraphCodec()
+        self.seen = RecordedEpoch()
+
+    def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
+        """Let the task compose an epoch, and observe its processors."""
+        self._context = ctx
+        self._call(SET_EPOCH, self._task.set_epoch, ctx, epoch)
+        for processor in ctx.composed():  # the next `compose` replaces the function, so none is wrapped twice
+            refuse_if_suspending(processor.compute)
+            processor.compute = partial(self._compute, processor.index, processor.compute)
+
+    def before(self, ins: tuple[Any, ...]) -> None:
+        """Do nothing. Called with the in channels of a processor that is about to run."""
+
+    def after(self, processor: int) -> None:
+        """Do nothing. Called when a processor or `set_epoch` has returned, or has raised an exception."""
+
+    def _compute(self, index: int, compute: Compute, ins: tuple[Any, ...], outs: tuple[Any, ...]) -> None:
+        self.before(ins)
+        put_observers.update({end: partial(self._put, end.id) for end in outs})
+        try:
+            self._call(index, compute, ins, outs)
+        finally:
+            for end in outs:
+                del put_observers[end]
+
+    def _call(self, processor: int, function: Callable[..., object], *arguments: object) -> None:
+        try:
+            function(*arguments)
+        except Exception as error:
+            self.seen.error = describe_error(error)
+            self.after(processor)
+            raise
+        if processor == len(self._context.composed()) - 1:
+            self.seen.digests += self._digests_of_state()
+            self.seen.is_complete = True
+        self.after(processor)
+
+    def _put(self, channel: ChannelId | CollectiveId, value: object) -> None:
+        if isinstance(channel, CollectiveId) and channel.pattern.is_update:
+            return
+        load_adapters()
+        with suppress(CannotPickle):  # `put` explains that
+            reader = ContentReader(complete=True, summary=lambda value: None, summarized=(), cache={})
+            parts = reader.by_path(self.codec.copy(value))  # only what would arrive counts
+            digest = checksum([(path, digest) for path, _, digest in parts])
+            self.seen.digests.append((f"channel {name_of(channel)}", digest))
+
+    def _digests_of_state(self) -> Iterator[tuple[str, int]]:
+        for name, value in self.replica.state.items():
+            if isinstance(value, np.ndarray):
+                yield f"the protected array {name!r}", checksum(value)
+        for replicated in replicated_of(self.replica.framework):
+            yield f"the replicated state {replicated.id.name!r}", checksum(sorted(replicated.digests().items()))

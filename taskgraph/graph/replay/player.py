@@ -1,0 +1,192 @@
+"""Build the task of a replay, give it the recorded values, and compare what it does with the real run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import numpy as np
+
+from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor, Pump, own_copy
+from taskgraph.errors import UsageError
+from taskgraph.graph.replay.file import RecordedEpoch, TaskReplay
+from taskgraph.graph.replay.observed import ObservedTask, layout_of, name_of
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId
+from taskgraph.protocol.messages import Restore
+from taskgraph.protocol.numerics import Numerics, differences
+from taskgraph.rank.threads.libraries import loaded_libraries
+from taskgraph.rank.threads.limit import thread_limit
+from taskgraph.record.words import counted
+from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.replica import Replica
+from taskgraph.snapshots.replicas import HandedOver, Replicas
+from taskgraph.snapshots.shutdowns import Shutdowns
+from taskgraph.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.state.digest import checksum
+from taskgraph.tasks.task import Task
+
+
+def first_difference(real: RecordedEpoch, replayed: RecordedEpoch) -> str | None:
+    """Return the name of the first value that differs. One that a run lacks counts if that run has ended the epoch."""
+    for one, other in ((replayed, real), (real, replayed)):
+        digests = dict(other.digests)
+        for name, digest in one.digests:
+            if digests.get(name, None if other.is_complete else digest) != digest:
+                return name
+    return None
+
+
+class Player:
+    """Builds and restores the task of a replay. Raises UsageError if it protects other state than the replay has."""
+
+    def __init__(self, definition: JobDefinition, replay: TaskReplay) -> None:
+        index = replay.index
+        self._replay, self._runner = replay, EpochRunner(definition.codec(), _NoRanks())
+        self._played: list[tuple[Epoch, RecordedEpoch, RecordedEpoch]] = []
+        self._missing = ""
+        ends: Any = _Ends(self._runner)
+        state = {index.task: HandedOver([replay.blobs[number] for number in index.state], index.first, 0)}
+        self._replicas = Replicas(definition, self._runner, ends, Shutdowns(lambda kind, text: None), state)
+        self._replicas.recorder = self
+        self._replicas.adopt(Restore(index.first, (), (index.task,), ()), 0, _SameLayout(replay))
+        self._replicas.stop_audit()  # it would show in a debugger and in a profile
+        self._task.replica.check_first_epoch = None
+
+    def wrap(self, replica: Replica, task: Task, failed: object) -> Task:
+        """Observe the task, as its `ReplayRecorder`."""
+        self._task = ObservedTask(replica, task)
+        return self._task
+
+    def flush(self) -> None:
+        """Do nothing: what was observed is not written."""
+
+    def run(self) -> None:
+        """Run the epochs, as far as their values were recorded. Exceptions of the task are not wrapped."""
+        runner, codec, port = self._runner, self._task.codec, _Discard()
+        for epoch, real in enumerate(self._replay.index.epochs, self._replay.index.first):
+            self._task.seen = RecordedEpoch()
+            self._played.append((epoch, real, self._task.seen))
+            runner.begin(epoch)
+            for name, frames in real.received:
+                value = codec.decode([self._replay.blobs[number] for number in frames])
+                runner.accept(_key_of(name), epoch, own_copy(value, codec))  # aligned as in a job
+            self._replicas.compose(epoch, lambda task: port)
+            try:
+                runner.run()
+            except _NotRecorded:
+                self._missing = name_of(runner.awaited()[0])
+                if real.is_complete:
+                    raise UsageError(
+                        f"the real run has received nothing from channel {self._missing} in epoch {epoch}: an edited "
+                        "task can read only the channels that were recorded"
+                    ) from None
+                return
+            runner.give_back()
+            self._replicas.check_changed_tasks()
+
+    @property
+    def difference(self) -> str | None:
+        """Names the first value that differs from the real run, if any does."""
+        found = ((epoch, first_difference(real, replayed)) for epoch, real, replayed in self._played)
+        return next((f"{name} in epoch {epoch}" for epoch, name in found if name is not None), None)
+
+    def report(self) -> Iterator[str]:
+        """Yield messages that compare the epochs that have run with the real ones."""
+        epoch, real, replayed = self._played[-1]
+        if self.difference is not None:
+            yield f"the first difference from the real run is {self.difference}"
+        elif count := sum(len(set(one.digests) & set(other.digests)) for _, one, other in self._played):
+            yield f"{counted(count, 'value')} compared: the same bits as in the real run"
+        if real.error != replayed.error:
+            yield (
+                f"in epoch {epoch} the real run has raised {real.error or 'nothing'}, and the replay "
+                f"{replayed.error or 'nothing'}"
+            )
+        elif real.error:
+            yield "the real run has raised the same error"
+        if self._missing and not real.is_complete:
+            yield f"the replay ends here: the real run did not get to read channel {self._missing}"
+        if self.difference is not None or real.error != replayed.error:
+            here = Numerics(thread_limit.count or 1, loaded_libraries())
+            found = differences({"in the job": self._replay.index.numerics, "here": here}, thread_setting="threads")
+            yield "possible causes: " + "; ".join([*found, "an edit, other arguments or files, or unprotected state"])
+
+
+class _SameLayout(NoSnapshots):
+    def __init__(self, replay: TaskReplay) -> None:
+        self._layout = replay.index.layout
+
+    def declare(self, replica: Replica) -> None:
+        if list((layout := layout_of(replica)).items()) != list(self._layout.items()):
+            raise UsageError(
+                f"task {replica.id} protects {layout}, but the replay has {self._layout}: give the program the "
+                "arguments of the real run, and let init protect the same state"
+            )
+
+
+# ---- channels without other tasks: a collective or a delay is just another channel here ----
+
+
+def _key_of(name: str) -> int:
+    return checksum(name) >> 1  # the top bit marks a message for a task
+
+
+class _NotRecorded(Exception):
+    """A processor waits for a value that the replay lacks."""
+
+
+class _NoRanks(Pump):
+    def pump(self) -> NoReturn:
+        raise _NotRecorded
+
+    def poll(self) -> int:
+        return 0
+
+
+class _Discard(Port):
+    def send(self, channel: int, epoch: Epoch, value: object, copy: bool) -> int:
+        return 0
+
+
+class _Result(InboundChannel):
+    def get(self, copy: bool = True) -> Any:
+        return super().get() if copy else _read_only(super().get())
+
+
+def _read_only(value: Any) -> Any:
+    """Return a value with read-only arrays, so that a write fails as it does in a job."""
+    if type(value) is np.ndarray:
+        value = value.view()
+        value.flags.writeable = False
+    elif type(value) is dict:
+        return {key: _read_only(item) for key, item in value.items()}
+    return type(value)(map(_read_only, value)) if type(value) in (list, tuple) else value
+
+
+@dataclass(eq=False)
+class _Collective:
+    id: CollectiveId
+    inbound: InboundChannel | None
+    outbound: OutboundChannel | None
+    function: object = None
+
+
+class _Ends:
+    """The `EndMaker` of a replay."""
+
+    processor = Processor
+
+    def __init__(self, runner: EpochRunner) -> None:
+        self._runner = runner
+
+    def inbound(self, channel: ChannelId) -> InboundChannel:
+        return InboundChannel(self._runner, channel, _key_of(name_of(channel)))
+
+    def outbound(self, channel: ChannelId) -> OutboundChannel:
+        return OutboundChannel(self._runner, channel, _key_of(name_of(channel)))
+
+    def collective(self, collective: CollectiveId, task: TaskId) -> _Collective:
+        end: Any = self._runner, collective, _key_of(name_of(collective)), task
+        inbound = _Result(*end) if task in collective.receivers else None
+        return _Collective(collective, inbound, OutboundChannel(*end) if task in collective.sources else None)
