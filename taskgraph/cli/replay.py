@@ -49,7 +49,7 @@ def replay(driver: list[str], file: str, debugs: bool, profiles: bool, trust: bo
     sys.argv = driver
     sys.path.insert(0, os.path.dirname(os.path.realpath(driver[0])))
     try:
-        runpy.run_path(driver[0], run_name="__main__")
+        runpy.run_path(os.path.abspath(driver[0]), run_name="__main__")
     except _Replayed as replayed:
         sys.exit(replayed.args[0])
     except SystemExit as error:

@@ -149,3 +149,12 @@ def test_a_task_of_a_trainer_is_replayed(mpirun, tmp_path):
 def test_a_replay_of_each_released_format_has_the_same_bits(tmp_path, sample):
     replayed = python(tmp_path, "-m", "taskgraph", "replay", "--trust", sample, RELEASED / "programs/graph_delays.py")
     assert replayed.returncode == 0 and "12 values compared: the same bits" in replayed.stdout, replayed.stdout
+
+
+@pytest.mark.soak
+def test_the_jobs_before_that_of_a_replay_run_and_the_code_after_it_does_not(mpirun, tmp_path):
+    program, env = ROOT / "tests/programs/random_graph.py", {"TASKGRAPH_REPLAY": "2:15-25"}
+    done = mpirun.run(program, ranks=3, args=["--seeds", 3, 4], env=env, cwd=tmp_path)
+    replayed = replay(tmp_path, re.search(r"to replay .*random-4.*", done.stderr)[0])
+    assert replayed.returncode == 0 and "the same bits" in replayed.stdout, replayed.stdout
+    assert re.findall(r"(?m)^seed \d", replayed.stdout) == ["seed 3"]
