@@ -45,7 +45,7 @@ def sample(option):
     if values is None or values.bounds:
         return 7
     if values is FLAG:
-        return 1 - Config.__dataclass_fields__[option].default
+        return int(not Config.__dataclass_fields__[option].default)
     return values.words[1] if values.words else __file__ if values is FILE else SAMPLES.get(option, "other")
 
 
