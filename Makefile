@@ -9,7 +9,7 @@
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
-#     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers
+#     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers; finetune.py
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
 #     trainers-test    tg.protect with transformers, Lightning, Keras, ignite, Stable-Baselines3 and skorch
 #     science-test     OpenMM, ASE, emcee, Devito, FiPy, REBOUND, NEURON and Mesa
@@ -122,6 +122,7 @@ adapters-test: build $(VENV)/.extra-test
 training-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers
 	$(PYTEST) -m '' tests/adapters/test_steps_libraries.py tests/adapters/test_loaders.py tests/devices
+	python -m pytest tests/libraries/test_finetune.py
 
 outputs-test: build $(VENV)/.extra-test
 	pip install --quiet netCDF4 tensorboard mlflow-skinny sqlalchemy alembic

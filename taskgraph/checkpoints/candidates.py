@@ -145,11 +145,14 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     if extended and config.resume != "require":
         log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)
         return Candidates((), damaged)
-    instead = "give inputs= with the arguments that must stay the same, without those that may change, "
+    remedies = ["Use the same options to resume from it", "give this job another name="]
+    if _misfit(complete[0], config) is None:
+        if ARGUMENTS in config.inputs:
+            remedies.insert(1, "give inputs= with the arguments that must stay the same, without those that may change")
+        remedies.append("accept the new inputs with resume='changed'")
     raise UsageError(
-        f"{there} was written by a job with other options: {differs}. Use the same options to resume from it, "
-        f"{instead if ARGUMENTS in config.inputs else ''}give this job another name=, accept the new inputs with "
-        "resume='changed', or start from scratch with resume='never', which abandons the old state"
+        f"{there} was written by a job with other options: {differs}. {', '.join(remedies)}, "
+        "or start from scratch with resume='never', which abandons the old state"
     )
 
 
@@ -193,12 +196,19 @@ def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
     return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
 
 
-def difference(manifest: Manifest, config: Config) -> str | None:
-    """Return why a job with this configuration cannot resume from a checkpoint, or None if it can."""
+def _misfit(manifest: Manifest, config: Config) -> str | None:
+    """Return a difference that the user cannot accept with ``resume="changed"``, if there is one."""
     if not _has_usable_tasks(manifest, config):
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"
+    return None
+
+
+def difference(manifest: Manifest, config: Config) -> str | None:
+    """Return why a job with this configuration cannot resume from a checkpoint, or None if it can."""
+    if misfit := _misfit(manifest, config):
+        return misfit
     differ = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
     if config.resume == "changed":
         return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from taskgraph.ids import Epoch
@@ -26,6 +26,9 @@ class Observer(Protocol):
 
     def progress(self, epochs: Epoch) -> None:
         """Show that so many epochs are finished. Called now and then, by any thread."""
+
+    def follow_gaps(self, gaps: Callable[[], Sequence[str]]) -> None:
+        """Qualify the summary of survived failures if this returns reasons why the job is not protected."""
 
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
         """Show the newest values of these curves with the progress."""

@@ -60,6 +60,7 @@ class Watching:
     def start(self, worker: Worker) -> None:
         """Begin to watch."""
         self._observer.follow(partial(self._curves, worker))
+        self._observer.follow_gaps(partial(self._gaps, worker))
         if self._sources.config.watch:
             self._sampler.generation = self._decision.generation
             self._sampler.start(worker, self._definition.watched)
@@ -69,6 +70,11 @@ class Watching:
         """Return what all ranks have logged as far as this one knows, and its own values, which may be newer."""
         recorder = self._recorder
         return (() if recorder is None else recorder.record.curves) + worker.log.curves(only_newest=True)
+
+    def _gaps(self, worker: Worker) -> tuple[str, ...]:
+        """Return why the job is not protected, as far as this rank knows."""
+        recorder = self._recorder
+        return (() if recorder is None else recorder.record.gaps) + worker.why_unprotected
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
         if self._sources.config.watch and self._recording == self._sources.site.rank:

@@ -157,7 +157,7 @@ def test_a_program_with_other_tasks_or_other_state_is_refused(tmp_path):
     fail_in(tmp_path, 14)
     other = tg.Job("alone", 3, epochs=EPOCHS, checkpoint=str(tmp_path))
     other.set_task_builder(lambda task: Node(None))
-    with pytest.raises(tg.UsageError, match="num_tasks is 3 and was 2"):
+    with pytest.raises(tg.UsageError, match=r"num_tasks is 3 and was 2(?!.*resume='changed')"):
         other.start()
     with pytest.raises(tg.UsageError, match="resume='require', but"):
         job(tmp_path / "empty", resume="require").start()

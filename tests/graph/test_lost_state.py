@@ -156,6 +156,7 @@ def test_an_heir_names_a_changed_file_and_what_the_dead_rank_had_changed(mpirun,
     found = dict(re.findall(r"NOT PROTECTED: (.*?) is (.*)", done.stderr))
     assert found.keys() == {"self.rows of task 7", "self.best of task 6", "common", "model"}, done
     assert f"{shards}/7.npy changed" in found["self.rows of task 7"]
+    assert "of time lost. The result may be wrong" in done.stderr
     assert found["common"].startswith("an object of the driver that tasks 1 and 5 both protect")
 
 

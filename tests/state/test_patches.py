@@ -79,7 +79,7 @@ def test_after_a_job_the_interpreter_is_as_it_was(tmp_path):
         during, look = tg.scratch(set()), tg.scratch(functools.partial(differences))
         before = tg.scratch(everything())
         found = []
-        for args, options in ((False,), {"rehearse": True}), ((True,), {}), ((False,), {"epochs": 1}):
+        for args, options in ((False,), {"rehearse": True}), ((True,), {}), ((False,), {"backups": -1}):
             try:
                 tg.run(program, args, tasks=2, **options)
             except (AssertionError, tg.UsageError) as error:

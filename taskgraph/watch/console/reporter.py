@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
 from taskgraph.config import Config
@@ -138,9 +138,8 @@ def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
     if after <= before * (1.05 if weights else 1):
         return ""
     more = "has more work" if weights else f"runs {after} tasks in place of {before}"
-    slower = notice(
-        f"a process now {more}, and the others wait for it: steps take up to {after / before:.2g} times as long"
-    )
+    others = ", and the others wait for it" if len(recovered.decision.live) > 1 else ""
+    slower = notice(f"a process now {more}{others}: steps take up to {after / before:.2g} times as long")
     if is_supervised:
         return slower
     return f"{slower}. 'taskgraph run' replaces lost processes; under mpirun, start more processes than tasks"
@@ -200,6 +199,7 @@ class Reporter:
         self._step = step
         self._unit = "epoch" if step is None else "step"
         self._mode = _mode(config, launched)
+        self._gaps: Callable[[], Sequence[str]] = tuple
         self._progress = Progress(self._mode, name=config.name, unit=self._unit)
 
     def position(self, epochs: Epoch) -> JobPosition:
@@ -211,6 +211,10 @@ class Reporter:
         at = self.position(epochs)
         if at.is_in_loop or at.done:
             self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
+
+    def follow_gaps(self, gaps: Callable[[], Sequence[str]]) -> None:
+        """Qualify the summary of survived failures if this returns reasons why the job is not protected."""
+        self._gaps = gaps
 
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
         """Show the newest values of these curves with the progress."""
@@ -281,7 +285,8 @@ class Reporter:
 
     def survived(self, ledger: Ledger, position: JobPosition) -> None:
         """Print how many failures the job has survived."""
-        self._print(survival(ledger, position))
+        doubt = ". The result may be wrong, because some state was not protected" if self._gaps() else ""
+        self._print(survival(ledger, position) + doubt)
 
     def failed(self, ending: Ending) -> None:
         """Print the traceback, and where and why the job failed."""
