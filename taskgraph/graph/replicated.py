@@ -156,8 +156,8 @@ class ReplicatedObject(ReplicatedState):
         return _comparable(self._state.entries())
 
     def sizes(self) -> dict[str, int]:
-        """Return the size of the object when it was last saved."""
-        return self._state.last_sizes
+        """Return each task's share of the size that the object had when it was last saved."""
+        return {name: nbytes // len(self.id.group) for name, nbytes in self._state.last_sizes.items()}
 
     def save(self) -> ObjectParts:
         """Return the state. All tasks get the same parts until the next update, so these are stored once."""

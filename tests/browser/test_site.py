@@ -28,10 +28,7 @@ def test_the_reference_has_each_public_name_and_command(visit):
 
 def test_the_page_of_examples_shows_each_program(visit):
     shown = visit(SITE / "docs" / "examples.html", SITE).locator("article details:has(pre) summary").all_inner_texts()
-    assert sorted(shown) == sorted(
-        path.name
-        for path in [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/run/*.py"), *ROOT.glob("examples/steps/*.py")]
-    )
+    assert sorted(shown) == sorted(path.name for path in [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*/*.py")])
 
 
 def test_the_search_finds_a_page(visit):

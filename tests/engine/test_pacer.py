@@ -16,7 +16,7 @@ LARGE = SMALL_BYTES + 1
 
 
 class Replicas(list):
-    call_bytes, has_delays = 0, False
+    call_bytes, unbuilt_bytes, has_delays = 0, 0, False
 
     @property
     def primaries(self):

@@ -66,6 +66,7 @@ class Pacer:
         self._is_small = has_only_arrays and is_small(len(primaries), (replica.nbytes for replica in primaries))
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
+        backed_up += self._replicas.unbuilt_bytes
         self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES and not self._replicas.has_delays
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
@@ -78,7 +79,8 @@ class Pacer:
 
     def vote(self, boundary: Epoch) -> int:
         """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
-        if self._replicas.has_delays and not self._delays_calls:  # the values in flight are pickled for each snapshot
+        # Values in flight, and the copies of a backup that is not built, appear only in the course of a generation.
+        if not self._delays_calls and (self._replicas.has_delays or self._replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
             self._weigh()
         if self._is_wanted(boundary):
             self._vote_by_clock()
