@@ -28,7 +28,9 @@ def test_the_reference_has_each_public_name_and_command(visit):
 
 def test_the_page_of_examples_shows_each_program(visit):
     shown = visit(SITE / "docs" / "examples.html", SITE).locator("article details:has(pre) summary").all_inner_texts()
-    assert sorted(shown) == sorted(path.name for path in [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*/*.py")])
+    assert sorted(shown) == sorted(
+        path.name for path in ROOT.glob("examples/**/*.py") if path.parent.name not in ("mpi4py", "original")
+    )
 
 
 def test_the_search_finds_a_page(visit):

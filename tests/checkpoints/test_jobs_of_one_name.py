@@ -201,5 +201,5 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
     task = Fit(0, None, [])
     rows = [["a", "long enough", 1]] * 20_000
     task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
-    began = beginning_of(SimpleNamespace(linkages={}), 0, task, {}, {})
+    began = beginning_of(SimpleNamespace(linkages={}), SimpleNamespace(task_id=0, replicated_states={}), task, {}, {})
     assert (began["data"], began.sampled()["data"]) == (10037385209518294611, 12985480674595219465)
