@@ -21,7 +21,7 @@ from taskgraph.tasks.task import Task
 
 _Result = TypeVar("_Result")
 
-_lock = threading.RLock()
+generators_lock = threading.RLock()
 """`taskgraph.testing.run` runs ranks as threads, which share the generators."""
 
 
@@ -32,7 +32,7 @@ def seed_of(key: tuple[int | str, ...]) -> int:
 
 def call_apart(key: tuple[int | str, ...], function: Callable[[], _Result]) -> _Result:
     """Do the same as `call_seeded`, and leave the generators as they were."""
-    with _lock:
+    with generators_lock:
         load_adapters()
         before = random_state.take()
         try:
@@ -43,7 +43,7 @@ def call_apart(key: tuple[int | str, ...], function: Callable[[], _Result]) -> _
 
 def call_seeded(key: tuple[int | str, ...], function: Callable[..., _Result], *arguments: Any) -> _Result:
     """Seed all global generators from a key, and call a function."""
-    with _lock:
+    with generators_lock:
         load_adapters()
         random_state.seed_all(seed_of(key))
         return function(*arguments)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from taskgraph.graph.random_streams import generators_lock
 from taskgraph.state import random_state
 from taskgraph.state.kinds import kind_of
 
@@ -66,5 +67,6 @@ class SharedGenerators:
                 kind.fill(value, content)
 
     def _positions(self) -> dict[str, object]:
-        positions = random_state.positions() if self._with_libraries else {}
+        with generators_lock:
+            positions = random_state.positions() if self._with_libraries else {}
         return positions | {name: pickle.dumps(value) for name, value in self.of_program.items()}

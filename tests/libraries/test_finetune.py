@@ -12,6 +12,7 @@ import pytest
 from taskgraph.protocol.ending import STOPPED_EARLY
 
 transformers = pytest.importorskip("transformers")
+pytestmark = pytest.mark.timeout(1200)
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "training" / "finetune.py"
 ARGS = ["--steps", "6"]
