@@ -357,8 +357,9 @@ cdef class TreeCollective(Collective):
             part = self.parts[index]
             parts[part.start, part.end] = value
         result = yield from self.long_values.reduce(self.id, self.combiner, verdict.value, parts)
-        if type(result) is OwnRows and len(result) == 1:
-            self.deliver(result.popitem()[1], OWNED, self.reader_keys)
+        if type(result) is OwnRows and result.are_aligned():
+            for task, key in zip(self.plan.readers, self.reader_keys):
+                self.deliver(result[bisect_left(self.id.group, task)], OWNED, [key])
         elif self.reader_keys:
             self.hand_out(result, SHARED)
 

@@ -59,6 +59,10 @@ MIXED = Outline(None)
 class OwnRows(dict[int, Any]):
     """The result of a reduce-scatter: only the rows of this process, by number, in memory that nothing else uses."""
 
+    def are_aligned(self) -> bool:
+        """Return True if each row is aligned like the first. If not, a library's bits could depend on the placement."""
+        return len(self) == 1 or all(row.nbytes % 64 == 0 for row in self.values())
+
 
 def is_short(value: Any, levels: int = 2) -> bool:
     """Return True if a glance shows that a value is small."""

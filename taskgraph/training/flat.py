@@ -60,6 +60,13 @@ class FlatGradient:
         pairs = zip(self.parameters, self._starts, strict=False)
         return [flat[start:].as_strided(parameter.shape, parameter.stride()) for parameter, start in pairs]
 
+    def _zeros(self) -> Any:
+        shape = self._tasks, self._width
+        if self.device.type != "cpu":
+            return torch.zeros(shape, dtype=self._dtype, device=self.device)
+        # Only an array can be put without a copy. NumPy also asks for huge pages, which MPI transfers faster.
+        return np.zeros(shape, torch.empty(0, dtype=self._dtype).numpy().dtype)
+
     def of_loss(self, loss: Any) -> tuple[Any, NDArray[np.bool_]]:
         """Return the gradient of a loss, or of None, and which parameters it has used. The next call overwrites it.
 
@@ -67,9 +74,7 @@ class FlatGradient:
         as it was.
         """
         if self._buffer is None or (isinstance(self._buffer, np.ndarray) and not self._buffer.flags.writeable):
-            self._buffer = torch.zeros(self._tasks, self._width, dtype=self._dtype, device=self.device)
-            if self.device.type == "cpu":  # only an array can be put without a copy
-                self._buffer = self._buffer.numpy()
+            self._buffer = self._zeros()
         views, used = self.views(self._buffer), np.zeros(len(self.parameters), bool)
 
         def take(number: int, parameter: Any) -> None:
