@@ -5,6 +5,8 @@ from typing_extensions import disjoint_base
 
 from taskgraph.tasks.on_commit import CommitCalls
 
+CURVE_POINTS: int
+
 @disjoint_base
 class Series:
     @property
