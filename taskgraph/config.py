@@ -381,7 +381,8 @@ def _given(arguments: Mapping[str, object]) -> dict[str, object]:
 
 
 def _way_out(name: str, known: list[str], similarity: float) -> str:
-    close = difflib.get_close_matches(name, known, n=1, cutoff=similarity)
+    plurals = [one for one in known if one.lower() == name.lower().removesuffix("y") + "ies"]
+    close = plurals or difflib.get_close_matches(name, known, n=1, cutoff=similarity)
     return f"write {close[0]}" if close else f"the options are {', '.join(known)}"
 
 

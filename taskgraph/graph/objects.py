@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
+from numbers import Number
 from types import FrameType, GeneratorType
 
 import numpy as np
@@ -16,9 +17,9 @@ from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.dry_run import DryRun, views_among
-from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of
+from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import kind_of
+from taskgraph.state.kinds import is_data, kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed, Places, from_parts
@@ -190,6 +191,10 @@ class ProtectedObjects(SavedObjects):
         """Return a checksum of each protected value, by path."""
         return self._state.digests()
 
+    def comparable_digests(self) -> dict[str, int]:
+        """Return those of the `digests` that would be the same in another process."""
+        return comparable_digests(self._state.entries())
+
     def check_names(self) -> None:
         """Raise `UsageError` if the task has assigned other objects to all names of a protected one."""
         attributes = attributes_of(self._task)
@@ -244,3 +249,17 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         )
     else:
         yield value
+
+
+def comparable_digests(entries: Mapping[str, Entry]) -> dict[str, int]:
+    """Return the digests of all arrays, and of the program's own numbers.
+
+    The objects of libraries also hold what differs between processes without harm, such as the hash of a text.
+    """
+    return {
+        path: entry.digest
+        for path, entry in entries.items()
+        if is_data(entry.slot.value)
+        or hasattr(type(entry.slot.value), "dtype")
+        or (isinstance(entry.slot.value, Number | list | tuple | dict) and not is_within_library(path, entries))
+    }

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from numbers import Number
 from typing import Any, cast
 
 import numpy as np
 
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.graph.objects import ObjectState
+from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.entries import Entry, assign, is_within_library
+from taskgraph.state.entries import assign
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.state.snapshot import SavedState
 from taskgraph.state.walk import Unkeepable
@@ -70,7 +68,7 @@ class ReplicatedObject(ReplicatedState):
         self._last_update: tuple[Epoch, int] | None = None
         self._gaps = list(self._state.gaps())
         entries = self._state.entries()
-        self.built = _comparable(entries)
+        self.built = comparable_digests(entries)
         self._expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
 
     # ---- the tasks' references ----
@@ -153,7 +151,7 @@ class ReplicatedObject(ReplicatedState):
 
     def digests(self) -> dict[str, int]:
         """Return a checksum of each value that has to be equal in all processes, by path."""
-        return _comparable(self._state.entries())
+        return comparable_digests(self._state.entries())
 
     def sizes(self) -> dict[str, int]:
         """Return each task's share of the size that the object had when it was last saved."""
@@ -187,20 +185,6 @@ class ReplicatedObject(ReplicatedState):
             yield
         except Unkeepable as error:
             raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {error}") from error
-
-
-def _comparable(entries: Mapping[str, Entry]) -> dict[str, int]:
-    """Return the digests of all arrays, and of the program's own numbers.
-
-    The objects of libraries also hold what differs between processes without harm, such as the hash of a text.
-    """
-    return {
-        path: entry.digest
-        for path, entry in entries.items()
-        if is_data(entry.slot.value)
-        or hasattr(type(entry.slot.value), "dtype")
-        or (isinstance(entry.slot.value, Number | list | tuple | dict) and not is_within_library(path, entries))
-    }
 
 
 def replicated_of(framework: Framework) -> list[ReplicatedObject]:

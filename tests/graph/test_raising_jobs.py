@@ -61,7 +61,7 @@ def test_the_manual_leads_from_a_bad_row_to_the_debugger_and_to_the_result(mpiru
     program.write_text(program.read_text().replace(line, f"{line}            if price < 0: breakpoint(); continue\n"))
     edited = replay(tmp_path, failed.stderr, "--profile", typed="p row\ncontinue\n")
     assert edited.returncode == 0, edited.stdout
-    assert all(text in edited.stdout for text in ("(Pdb) 373", "(differentiate)", "and the replay nothing"))
+    assert all(text in edited.stdout for text in ("(Pdb) 373", "(differentiate)", "has not raised the error"))
     resumed = python(tmp_path, program, PYTHONBREAKPOINT="0").stdout
     assert "goes on at epoch" in resumed and "power of 0.9" in resumed
 
@@ -106,8 +106,8 @@ def test_recording_changes_neither_the_error_nor_the_checkpoint(mpirun, tmp_path
 @pytest.mark.parametrize(
     ("arguments", "options", "last"),
     [
-        ("--epochs 18 --then die", {}, "retry 1 (1 in all) goes back to epoch 15"),
-        ("--epochs 0 12 29 --then pass", {"lookahead": 8}, "retry 1 (3 in all)"),
+        ("--epochs 18 --then die", {}, "retry 1 goes back to epoch 15"),
+        ("--epochs 0 12 29 --then pass", {"lookahead": 8}, "retry 1 (after 2 for earlier errors)"),
         ("--epochs 18 --then pass --where set_epoch", {"protect_every": "auto", "checkpoint": "saved"}, "retry 1"),
     ],
 )
@@ -131,7 +131,7 @@ def test_what_a_retry_cannot_mend_ends_the_job(mpirun, tmp_path, arguments):
 @pytest.mark.soak
 def test_a_requested_replay_spans_a_lookahead_and_a_retry(mpirun, tmp_path):
     done = run(mpirun, tmp_path, "--epochs 18 --then pass", retries=1, lookahead=8, replay="3:12-22")
-    assert "44 values compared: the same bits" in replay(tmp_path, done.stderr).stdout
+    assert "66 values compared: the same bits" in replay(tmp_path, done.stderr).stdout
     assert_as_undisturbed(tmp_path, done.stdout)
 
 

@@ -131,6 +131,18 @@ def test_the_first_channel_that_differs_is_named_with_the_libraries_that_differ(
     assert f"numpy has version 1.0 in the job, but {np.__version__} here" in report
 
 
+def test_a_difference_within_a_protected_object_is_named(tmp_path):
+    class Counter(Ring):
+        def init(self, framework):
+            self.state = framework.protect("state", {"sum": 0.0})
+
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(lambda ins, outs: self.state.update(sum=epoch + self.error))
+
+    replay = TaskReplay.read(record(Counter, tmp_path, "1:2"))
+    assert "is the protected value state['sum'] in epoch 2" in play(partial(Counter, error=1.0), replay)
+
+
 @pytest.mark.parametrize(("edit", "message"), [({"size": 3}, "protect the same state"), ({"tag": "c"}, "0 -> 1 'c'")])
 def test_an_edit_that_needs_what_was_not_recorded_is_refused(path, edit, message):
     with pytest.raises(tg.UsageError, match=message):

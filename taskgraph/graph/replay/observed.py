@@ -11,6 +11,7 @@ import numpy as np
 
 from taskgraph._native.channel import put_observers
 from taskgraph.errors import CannotPickle
+from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replay.file import RecordedEpoch
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.values import GraphCodec
@@ -99,5 +100,8 @@ class ObservedTask(Task):
         for name, value in self.replica.state.items():
             if isinstance(value, np.ndarray):
                 yield f"the protected array {name!r}", checksum(value)
+        if isinstance(objects := self.replica.objects, ProtectedObjects):
+            for path, digest in objects.comparable_digests().items():
+                yield f"the protected value {path}", digest
         for replicated in replicated_of(self.replica.framework):
             yield f"the replicated state {replicated.id.name!r}", checksum(sorted(replicated.digests().items()))

@@ -98,19 +98,19 @@ class Player:
             yield f"the first difference from the real run is {self.difference}"
         elif count := sum(len(set(one.digests) & set(other.digests)) for _, one, other in self._played):
             yield f"{counted(count, 'value')} compared: the same bits as in the real run"
-        if real.error != replayed.error:
-            yield (
-                f"in epoch {epoch} the real run has raised {real.error or 'nothing'}, and the replay "
-                f"{replayed.error or 'nothing'}"
-            )
+        if replayed.error and real.error != replayed.error:
+            yield f"in epoch {epoch} the recording has {real.error or 'no error'}, and the replay {replayed.error}"
+        elif real.error and not replayed.error:
+            yield f"the replay has not raised the error of the real run, {real.error}"
         elif real.error:
             yield "the real run has raised the same error"
         if self._missing and not real.is_complete:
-            yield f"the replay ends here: the real run did not get to read channel {self._missing}"
+            yield f"the replay has reached the end of the recording, before channel {self._missing}"
         if self.difference is not None or real.error != replayed.error:
             here = Numerics(thread_limit.count or 1, loaded_libraries())
             found = differences({"in the job": self._replay.index.numerics, "here": here}, thread_setting="threads")
-            yield "possible causes: " + "; ".join([*found, "an edit, other arguments or files, or unprotected state"])
+            causes = "; ".join([*found, "other arguments or files, or unprotected state"])
+            yield f"unless you have edited the task, possible causes are: {causes}"
 
 
 class _SameLayout(NoSnapshots):

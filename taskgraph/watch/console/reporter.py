@@ -95,7 +95,8 @@ def _retry(recovered: Recovered, position: JobPosition) -> str:
     if retry.records:
         return f"task {retry.task} has failed: the job goes back to {position} to record a replay, and then ends"
     error = " ".join(Ending.decode(retry.ending.encode()).describe().split())
-    return f"retry {retry.tries} ({retry.total} in all) goes back to {position}, after {error:.800}"
+    earlier = f" (after {retry.total - retry.tries} for earlier errors)" if retry.total > retry.tries else ""
+    return f"retry {retry.tries}{earlier} goes back to {position}, after {error:.800}"
 
 
 def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
