@@ -46,7 +46,8 @@ def _members(name: str, value: object, beyond: object = None) -> Iterator[str]:
     for attribute in set(dir(value)) - set(dir(beyond)):
         if not attribute.startswith("_") and attribute not in _OF_THE_FRAMEWORK.get(name, ()):
             yield f"{name}.{attribute}"
-            if callable(member := getattr(value, attribute, None)):
+            needs_library = attribute == "device"
+            if not needs_library and callable(member := getattr(value, attribute, None)):
                 yield from _arguments(f"{name}.{attribute}", member)
 
 
