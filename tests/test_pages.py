@@ -279,7 +279,7 @@ def test_the_table_in_the_readme_has_every_page():
 
 
 def test_the_page_of_examples_has_every_example():
-    scripts = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/run/*.py"), *ROOT.glob("examples/steps/*.py")]
+    scripts = [path for path in ROOT.glob("examples/**/*.py") if path.parent.name not in ("mpi4py", "original")]
     shown = re.findall(r"\]\(\.\./(examples/\S+\.py)\)", text_of("docs/examples.md"))
     assert sorted(shown) == sorted(str(script.relative_to(ROOT)) for script in scripts)
 

@@ -206,7 +206,7 @@ def control_messages_keep_their_order() -> None:
         for number, size in enumerate(sizes):
             line.peer.send(number, 0, values[number], False)
             line.transport.send_control(1, 7, number, np.full(size, number, np.uint8).tobytes())
-        line.transport.finish_sends()
+        line.pump_until(lambda: bool(line.controls))  # a barrier would not move the backlog
     else:
         line.listen(*range(len(sizes)))
         line.epoch.run()
@@ -214,6 +214,7 @@ def control_messages_keep_their_order() -> None:
         expected = [(0, 7, number, bytes([number]) * size) for number, size in enumerate(sizes)]
         print("in order", line.controls == expected)
         assert all((line.values[number] == number).all() for number in range(len(sizes)))
+        line.transport.send_control(0, 0, 0, b"done")
     WORLD.Barrier()
     print("left", line.transport.close())
 
