@@ -30,6 +30,11 @@ def load(folder):
     return model
 
 
+@pytest.fixture(autouse=True)
+def cache_of_torch(monkeypatch, tmp_path):
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # or it counts as left behind by the job
+
+
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
     folder = tmp_path_factory.mktemp("alone")

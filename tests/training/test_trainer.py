@@ -168,6 +168,7 @@ def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_ho
     lost = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill-host host=0 epoch=30"}
     weights = []
     for ranks, env in (1, {}), (3, lost):
+        env["TORCHINDUCTOR_CACHE_DIR"] = str(tmp_path)
         done = mpirun.run(EXAMPLE, ranks=ranks, env=env, cwd=tmp_path, ulfm=True, timeout_s=180)
         assert done.status == 0, done
         assert "NOT PROTECTED" not in done.stderr
