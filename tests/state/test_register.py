@@ -290,5 +290,5 @@ def test_a_package_offers_an_adapter_that_is_loaded_with_its_library(tmp_path):
     """
     command = [sys.executable, "-c", textwrap.dedent(code)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-    assert done.stdout == "False []\n4\n", done.stderr
+    assert done.stdout == "False ['threadpoolctl']\n4\n", done.stderr
     assert "the adapter teach:absent for wave has failed with AttributeError" in done.stderr
