@@ -24,7 +24,8 @@
 #                       cgroup v1; needs micromamba
 # make browser-test  open reports and the manual in headless Chromium, which has to be installed
 # make pythons-test  build for Python 3.11 to 3.14, and test what depends on the interpreter; those not on PATH need micromamba
-# make wheels        a wheel for each Python in dist/, with etcd, for every MPI and an old glibc; needs micromamba
+# make etcd-test     build the newest etcd of Debian, and run the tests of etcd and a series of chaos with it; on Debian or Ubuntu
+# make wheels        a wheel for each Python in dist/, with that etcd, for every MPI and an old glibc; needs micromamba too
 # make wheel-test    install these without a compiler or etcd, and survive a kill with three MPIs; on Debian or Ubuntu
 # make constraints   pin the packages of CI to the versions in .venv; run it after `make clean test-all`
 # make clean  remove what was made here
@@ -60,7 +61,7 @@ JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
 .PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
-    kubernetes-test pythons-test wheels wheel-test browser-test docs pictures constraints clean
+    kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
 
@@ -173,8 +174,18 @@ browser-test: docs $(VENV)/.extra-test $(VENV)/.extra-browser-test
 pythons-test:
 	JOBS=$(JOBS) buildsystem/test-pythons.sh build/pythons
 
-wheels:
-	buildsystem/build-wheels.sh build/pythons
+etcd-test: export PATH := $(CURDIR)/build/etcd/bin:$(PATH)
+etcd-test: export OMPI_MCA_mpi_yield_when_idle := 1
+etcd-test: build $(VENV)/.extra-test build/etcd/bin/etcd
+	taskgraph get-etcd
+	$(PYTEST) -m '' tests/etcd tests/engine/test_*etcd*.py
+	taskgraph chaos --runs 20 -- $(MPIRUN) examples/descent.py
+
+wheels: build/etcd/bin/etcd
+	buildsystem/build-wheels.sh build/pythons build/etcd
+
+build/etcd/bin/etcd: buildsystem/build_etcd.py buildsystem/licensing.py
+	python3 buildsystem/build_etcd.py build/etcd
 
 wheel-test:
 	buildsystem/test-wheel.sh build/pythons

@@ -68,6 +68,19 @@ survives() {
     echo "  $1 has survived a kill under ${launcher[0]}: $3"
 }
 
+# The installed metadata $1 must have the files of each component, and name its licenses.
+check_licenses() {
+    local name licenses license
+    while read -r name _ licenses; do
+        grep -q "^License-File: third-party/$name/" "$1/METADATA" && [ -d "$1/licenses/third-party/$name" ] ||
+            fail "the wheel does not contain the license of $name"
+        for license in $licenses; do
+            grep -q "^License-Expression: .*$license" "$1/METADATA" || fail "the metadata lack $license, which $name has"
+        done
+    done <"$1/licenses/third-party/COMPONENTS.txt"
+    grep -q '^License-File: third-party/.*/NOTICE' "$1/METADATA" || fail "the wheel does not contain the notices"
+}
+
 for version in $PYTHONS; do
     wheels=(dist/taskgraph_mpi-*-cp"${version/./}"-*manylinux*_"$(uname -m)".whl)
     [ ${#wheels[@]} = 1 ] && [ -e "${wheels[0]}" ] || fail "dist/ needs one wheel for Python $version: empty it, and run 'make wheels'"
@@ -85,11 +98,9 @@ for version in $PYTHONS; do
         as_user sh -c '! command -v etcd' || fail "an etcd is on the PATH of the test"
         etcd=$(as_user taskgraph get-etcd)  # it fetches nothing if the wheel has etcd
         echo "$etcd"
-        if [ "$(uname -m)" = x86_64 ]; then
-            [[ $etcd == "$venv"/*/taskgraph/etcd/bin/etcd\ is\ already* ]] || fail "the wheel does not contain etcd"
-            grep -qs 'Apache License' "$venv"/lib/*/site-packages/taskgraph_mpi-*/licenses/LICENSE.etcd ||
-                fail "the wheel does not contain the license of etcd"
-        fi
+        [[ $etcd == "$venv"/*/taskgraph/etcd/bin/etcd\ is\ already* ]] || fail "the wheel does not contain etcd"
+        ! ldd "${etcd%% is already*}" &>/dev/null || fail "the etcd of the wheel needs libraries of the system"
+        check_licenses "$venv"/lib/*/site-packages/taskgraph_mpi-*.dist-info
         found=$(as_user python -c 'from taskgraph.system.mpi_version import built_with; print(built_with())')
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"

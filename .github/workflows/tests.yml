@@ -45,6 +45,19 @@ jobs:
           python-version: "3.14"
       - run: make pythons-test PYTHONS=3.14
 
+  newest-etcd:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+      - run: make etcd-test
+
   site:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

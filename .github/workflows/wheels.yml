@@ -28,6 +28,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: make wheels
       - run: make wheel-test
       - run: make pythons-test
