@@ -13,6 +13,7 @@ from taskgraph._native.interpreter import exit_argument
 from taskgraph.config import from_environment
 from taskgraph.engine.host.early_failures import leave_failure
 from taskgraph.errors import Interrupted, UsageError
+from taskgraph.launch.lone_rank import hint_for
 from taskgraph.notices import say
 from taskgraph.outputs.run_twice import why_not_twice
 from taskgraph.outputs.start import ProgramStart
@@ -30,6 +31,8 @@ def _note_early_failure() -> None:
     ending = error or (SystemExit(message) if isinstance(message := exit_argument(), str) else None)
     if ending is None or (attempt is None and not program_start.is_relaunch):
         return
+    if attempt is not None and (hint := hint_for(ending, os.environ)):
+        say(hint)
     with suppress(UsageError):
         load_adapters()
     fault, has_state = fault_of(error), attempt is not None and attempt.has_state

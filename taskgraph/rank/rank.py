@@ -68,7 +68,14 @@ from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
-from taskgraph.system.launcher import hidden_from_children, launchers, survives, warn_of_lost_daemons, warn_of_mortality
+from taskgraph.system.launcher import (
+    hidden_from_children,
+    launchers,
+    rank_in,
+    survives,
+    warn_of_lost_daemons,
+    warn_of_mortality,
+)
 from taskgraph.system.mpi import open_communicator, open_transport, require_threads
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
@@ -114,7 +121,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
     if (refusal := _refusal_of_transport()) is not None:
         if attempt is not None:
             attempt.ended(refusal)
-        if os.environ.get("OMPI_COMM_WORLD_RANK") == "0":
+        if rank_in(os.environ) == 0:
             observer.failed(refusal)
         else:
             _wait_for_launcher()

@@ -60,6 +60,9 @@ class _Family(NamedTuple):
     """Other variables that have to be set, because another family has the first two as well."""
 
 
+LONE_RANK = "TG_LONE_RANK"
+"""Is 1 in a single rank from which ``taskgraph run`` has hidden the variables of Open MPI."""
+
 # The first family whose variables are all set counts. SLURM_PROCID is not used, because batch scripts have it too.
 _FAMILIES = (
     _Family("Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
@@ -152,12 +155,19 @@ def detect(environ: Mapping[str, str]) -> Launched | None:
     Launched or None
         None for a plain ``python driver.py``, even in a Slurm batch script.
     """
+    if is_lone_rank(environ):
+        return Launched(size=1, launcher="Open MPI")
     for family in _FAMILIES:
         needed = [variable for variable in (family.rank, family.size, *family.also) if variable is not None]
         if not all(environ.get(variable, "").isdigit() for variable in needed):
             continue
         return Launched(size=None if family.size is None else int(environ[family.size]), launcher=family.launcher)
     return None
+
+
+def is_lone_rank(environ: Mapping[str, str]) -> bool:
+    """Return whether an environment is that of a single rank of Open MPI whose variables are hidden."""
+    return environ.get(LONE_RANK) == "1" and environ.get("PMIX_RANK") == "0" and "OMPI_COMM_WORLD_RANK" not in environ
 
 
 def rank_in(environ: Mapping[str, str]) -> int | None:

@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from taskgraph.system.launcher import survives
+from taskgraph.system.launcher import is_lone_rank, survives
 from taskgraph.system.mpi_version import Mpi
 from taskgraph.system.network import OF_UCT, Device, forced_transport
 
@@ -33,6 +33,7 @@ class UcxUse:
         if not survives(environ) and _selects(environ.get("OMPI_MCA_pml", ""), "ucx"):
             return cls(pml=bool(devices) or forced_transport((), environ) is not None)
         is_local = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "") == environ.get("OMPI_COMM_WORLD_SIZE")
+        is_local = is_local or is_lone_rank(environ)
         has_domain = "OMPI_MCA_btl_uct_memory_domains" in environ or any(device.name in OF_UCT for device in devices)
         return cls(btl=has_domain and not is_local and _selects(environ.get("OMPI_MCA_btl", ""), "uct"))
 

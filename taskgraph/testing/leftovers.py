@@ -29,7 +29,7 @@ MARKER = "SPMD_JOB"
 
 SHARED = Path("/dev/shm")
 _USERS = re.compile(r"taskgraph-\d+(\.\d+)?")
-_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK")
+_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
+from taskgraph.launch.lone_rank import as_lone_rank
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
 from taskgraph.launch.torchrun import as_under_torchrun
@@ -345,7 +346,8 @@ class Launch:
         if self.is_on_this_machine:
             where = replace(where, slots={})
         options, environ = self._listed.others, {**self.environ_of_ranks, "TASKGRAPH_SUPERVISED": ""}
-        program = preloading(self.program, self.environ)
+        is_alone = self.first.ranks == 1 and not (self.torch or self.uses_srun) and self.launcher.mpi.name == "Open MPI"
+        program = preloading(as_lone_rank(self.program, self.environ) if is_alone else self.program, self.environ)
         if self.torch:
             program = as_under_torchrun(program, plan.ranks_of, options, self.relaunches, self.environ)
         program = errand or program
