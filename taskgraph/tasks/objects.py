@@ -18,6 +18,7 @@ from types import BuiltinFunctionType, FunctionType, ModuleType
 import numpy as np
 
 from taskgraph.errors import UsageError
+from taskgraph.tasks.archive_values import values_in_archive
 from taskgraph.tasks.canonical import Leaf, Parts, entries, items, leaves
 
 MOST = 2_000_000
@@ -139,7 +140,9 @@ _ZIP = b"PK\x03\x04"
 def _load(data: bytes) -> object:
     """Load a pickle, or a file of NumPy, PyTorch or joblib."""
     torch, joblib = sys.modules.get("torch"), sys.modules.get("joblib")
-    if data.startswith(_ZIP) and torch is not None and b"/data.pkl" in data[:1000]:
+    if data.startswith(_ZIP) and b"/data.pkl" in data[:1000]:
+        if torch is None:
+            return values_in_archive(data)
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
     if not data.startswith(b"\x80"):
         found = np.load(io.BytesIO(data), allow_pickle=True)

@@ -10,7 +10,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -193,6 +193,8 @@ class Check:
         Paths that may differ, or patterns of them.
     ranks
         The number of processes that the command starts.
+    reset_files
+        Undoes what the runs so far have done to files. A program with restart code of its own would find them.
     """
 
     command: Sequence[str]
@@ -202,6 +204,7 @@ class Check:
     ignore: Sequence[str] = ()
     ranks: int = 1
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
+    reset_files: Callable[[], object] = lambda: None
 
     def run(self) -> Findings:
         """Run the program two to four times. If it is too short or too slow for the plan, begin again with fewer steps.
@@ -264,10 +267,10 @@ class Check:
     def record(self, run: int) -> CheckRecord:
         """Make one run of the plan, and return its record."""
         directory = Path(self.plan.directory)
-        if not run:
+        plan, output = self.plan._replace(run=run), directory / f"{run}.output"
+        if plan.writes:
+            self.reset_files()
             (directory / "began").touch()
-        output = directory / f"{run}.output"
-        plan = self.plan._replace(run=run)
         if os.path.isdir(plan.kept):
             shutil.rmtree(plan.store, ignore_errors=True)
             if not plan.writes:

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -86,7 +86,15 @@ class CommandCheck:
         with _directory(is_shared=is_shared) as directory:
             if not is_shared:  # the program exits without MPI_Finalize, so Open MPI would leave files in /dev/shm
                 environ.setdefault("OMPI_MCA_btl_sm_backing_directory", directory)
-            with files_as_found(environ, Path(directory) if is_shared else None) as recorded:
+            with ExitStack() as files:
+                recorded: dict[str, str] = {}
+
+                def reset_files() -> None:
+                    files.close()
+                    recorded.update(
+                        files.enter_context(files_as_found(environ, Path(directory) if is_shared else None))
+                    )
+
                 yield Check(
                     command=[*launch, *self.options, "--", *self.program] if is_launched else self.program,
                     plan=CheckPlan(0, steps, self.job, directory),
@@ -95,6 +103,7 @@ class CommandCheck:
                     ignore=self.ignore,
                     ranks=ranks,
                     environ=recorded,
+                    reset_files=reset_files,
                 )
 
     # ---- the verdict ----
