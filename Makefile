@@ -126,7 +126,7 @@ training-test: build $(VENV)/.torch
 	python -m pytest tests/libraries/test_finetune.py
 
 outputs-test: build $(VENV)/.extra-test
-	pip install --quiet netCDF4 tensorboard mlflow-skinny sqlalchemy alembic
+	pip install --quiet netCDF4 tensorboard loguru mlflow-skinny sqlalchemy alembic
 	$(PYTEST) -m '' tests/outputs/test_outputs_of_libraries.py
 
 trainers-test: build $(VENV)/.torch

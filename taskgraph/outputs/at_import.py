@@ -51,6 +51,7 @@ program_start = ProgramStart()
 program_start.listen()
 listeners.append(program_start.hear)
 atexit.register(program_start.leave_at_exit)
+atexit.register(program_start.temporaries.remove_links)
 
 # From the first loop on, the job itself reports an exception of the program.
 atexit.register(_note_early_failure)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from taskgraph.checkpoints.place import locate
 from taskgraph.config import Config
@@ -32,10 +32,14 @@ from taskgraph.outputs.reopening import connect_restored
 from taskgraph.outputs.report import FileReport, listed, shown, tell_of_salvage
 from taskgraph.outputs.start import ProgramStart
 from taskgraph.outputs.syncing import Syncer
+from taskgraph.outputs.temporaries import SavedTemporary
 from taskgraph.outputs.way_back import UndoOutcome
 from taskgraph.outputs.written_files import Contents
+from taskgraph.resume.edits import Start
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import own_work
+from taskgraph.state.snapshot import LoopState
+from taskgraph.system.invocation import with_moves
 from taskgraph.system.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]
@@ -63,6 +67,8 @@ class OutputMark(NamedTuple):
         The files that this rank writes, and that neither the journal nor the snapshot can take back.
     has_children
         Whether child processes have run since the job began.
+    temporaries
+        The rank's temporary files and directories, each a `SavedTemporary` as a plain tuple.
     """
 
     root: str = ""
@@ -74,6 +80,7 @@ class OutputMark(NamedTuple):
     stamp: int = 0
     shared: tuple[str, ...] = ()
     has_children: bool = False
+    temporaries: tuple[tuple[Any, ...], ...] = ()
 
 
 class OutputFiles:
@@ -93,7 +100,10 @@ class OutputFiles:
         self._start = start
         self.written, self._root, self._places = start.written, start.root, start.places
         self._follows, self._is_named, self._unrecorded = start.follows, start.is_named, start.unrecorded
-        self._held = HeldFiles(self._follows)
+        self._temporaries = start.temporaries
+        self._held = HeldFiles(lambda path: self._follows(path) or path in self._temporaries)
+        self._paired: dict[str, str] = {}
+        self._committed: set[str] = set()
         self.mark = OutputMark(self._root)
         self._config: Config | None = None
         self._ours: set[str] = set()
@@ -152,6 +162,9 @@ class OutputFiles:
 
     def begin_loop(self) -> None:
         """Find the files that are open at the start of an outermost loop."""
+        if self._recorder is not None:
+            with self._unrecorded():
+                self._temporaries.begin_loop()
         self._held.find_all()
         logs = [one.path for one in self._held.of_libraries if one.is_log]
         self.written.begin_loop(logs)
@@ -297,12 +310,19 @@ class OutputFiles:
             return
         if has_calls:
             self._flush_streams()
+            self._start.on_write = self._note_committed
         with self._recorder.phase(COMMIT):
             try:
                 yield
             finally:
                 if has_calls:
+                    self._start.on_write = None
                     self._flush_streams()
+
+    def _note_committed(self, path: str) -> None:
+        if path in self._temporaries and path not in self._committed and self.mark.journal:
+            self._committed.add(path)
+            self._journal.note_committed(path)
 
     def flush(self) -> None:
         """Complete all files for a boundary. All ranks call this.
@@ -338,13 +358,15 @@ class OutputFiles:
         """Return the time by which this rank orders its records, in microseconds."""
         return (time.time_ns() + (self._recorder.settings.clock_ns if self._recorder else 0)) // 1000
 
-    def advance(self, boundary: int, latest: int = 0) -> OutputMark:
+    def advance(self, boundary: int, latest: int = 0, is_in_state: Callable[[str], bool] | None = None) -> OutputMark:
         """Begin the next segment, once all ranks have flushed and wait. Return the mark for the snapshot.
 
         Parameters
         ----------
         latest
             The largest `clock` of all ranks when they began to wait. A clock that is still behind it is set forward.
+        is_in_state
+            Returns whether a file name occurs in the variables. None: the program has ended.
         """
         previous, recorder = self.mark.segment, self._recorder
         if recorder is not None:
@@ -360,6 +382,8 @@ class OutputFiles:
         locks.close_unlocked()
         if recorder is None:
             return self.mark
+        with self._unrecorded():
+            self.mark = self.mark._replace(temporaries=self._temporaries.take(is_in_state) if is_in_state else ())
         with recorder.phase(LOOP):
             recorder.settle(but={one.path for one in self._held.descriptors})
         with self._unrecorded(), suppress(OSError):
@@ -413,14 +437,14 @@ class OutputFiles:
         """Record the open files, with the bytes that may be overwritten unseen."""
         assert self._recorder is not None
         recorder = self._recorder
-        for one in self._held.descriptors:
+        for one in (one for one in self._held.descriptors if self._follows(one.path)):
             if recorder.is_preloaded:
                 blind_from = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
             else:
                 may_overwrite = one.flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
                 blind_from = 0 if may_overwrite and self._is_ours(one.path) else None
             recorder.hold(one.path, one.fd, blind_from)
-        for path in self._held.mapped:
+        for path in filter(self._follows, self._held.mapped):
             recorder.hold(path, -1, 0)
         for file in self._held.of_libraries:
             if self._follows(file.path):
@@ -450,13 +474,48 @@ class OutputFiles:
         is_here = self._has_checkpoints_here or (self._places.directory / saved.journal).exists()
         return Relocation(saved.root, self._root, self.written) if is_here else None
 
-    def restore(self, saved: OutputMark | None, contents: Contents, meet: Meet, *, is_edited: bool) -> None:
+    def fill_temporaries(self, saved: OutputMark | None) -> dict[str, str]:
+        """Fill the temporaries that the setup code has made again. Return their paths by the saved ones."""
+        if saved is None or self._recorder is None:
+            return {}
+        temporaries = [SavedTemporary(*one) for one in saved.temporaries]
+        with self._unrecorded():
+            self._temporaries.fill(temporaries, [*self._held.mapped, *(one.path for one in self._held.descriptors)])
+        return self._temporaries.moves(temporaries)
+
+    @contextmanager
+    def pairing_streams(self, saved: OutputMark | None, state: LoopState, start: bytes) -> Iterator[None]:
+        """Let an open file continue in an earlier one, if a restore in this context gives a variable that one's name.
+
+        `start` is how the loop began. A variable that steps have changed since says nothing about the setup code.
+        """
+        then = set(saved.positions.paths if saved else ())
+        now = {one.path for one in self._held.descriptors if self._follows(one.path)}
+        before = _naming(now - then, state) if then - now else {}
+        yield
+        if before:
+            began = Start.decode(start).values or {}
+            for variable, (path, digest) in _naming(then - now, state).items():
+                if variable in before and variable in began and began[variable][0] == digest:
+                    self._paired[before[variable][0]] = path
+
+    def restore(
+        self,
+        saved: OutputMark | None,
+        contents: Contents,
+        meet: Meet,
+        *,
+        is_edited: bool,
+        moves: Mapping[str, str] = {},
+    ) -> None:
         """Take the files back to a boundary. All ranks call this, when the state is accepted.
 
         Parameters
         ----------
         saved
             None if the state is from a release without journals.
+        moves
+            The temporary paths of this launch, by the saved ones.
         """
         assert self._config is not None
         if move := self.relocation(saved):
@@ -472,7 +531,7 @@ class OutputFiles:
             return
         mark = OutputMark(self._root) if saved is None else saved
         self.mark = mark._replace(root=self._root, journal=mark.journal or self._new_journal)
-        names = {} if is_edited else self._held.earlier_names(mark.positions)
+        names = {} if is_edited else self._held.earlier_names(mark.positions, self._paired)
         names = {now: then for now, then in names.items() if then in contents or os.path.exists(then)}
         for path in names.keys() & self._held.pinned:
             why = f"a new file in place of {listed([names.pop(path)])}, and cannot be closed to continue in that file"
@@ -495,15 +554,18 @@ class OutputFiles:
                 self._journal.pin(self._held.pinned)
             if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
                 self._elect()
+            of_temporaries = self._restore_temporaries(mark, moves)
             meet("before the files go back", 0)
             self._start.end()
             outcome = self._undo(mark, is_edited=is_edited)
             meet("while the files go back", 0)
             outcome = outcome or way_back.published(self._journal, self._launch)
             stay = self._restore_contents(contents, mark, outcome, has_all=saved is None and not is_edited)
+            self.report.name(of_temporaries, self._journal if self._recorder else None)
             meet("after the files have gone back", 0)
             offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
+            self.written.rename({now: then for now, then in self._paired.items() if now in names})
             self._drop(names)
             reopened = connect_restored(moved)
             if others := [path for path, is_back in reopened.items() if not is_back and path not in stay]:
@@ -513,12 +575,21 @@ class OutputFiles:
             if unopened := self._held.not_open_again(mark.positions, names) - reopened.keys():
                 self.report.warn(
                     f"a step had left {listed(unopened)} open: if a later step opens it again, that may empty it. "
-                    "Open it before the loop"
+                    "Open it before the loop, under the same name at each start, or it may differ"
                 )
             self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
         self._go_on(mark, names, outcome)
         self.report.flush()
+
+    def _restore_temporaries(self, mark: OutputMark, moves: Mapping[str, str]) -> dict[str, str]:
+        return self._temporaries.restore(
+            [SavedTemporary(*one) for one in mark.temporaries],
+            self._held.mapped,
+            self._journal.committed(),
+            lambda path: with_moves(path, moves),
+            is_copy=mark.root != self._root,
+        )
 
     def _undo(self, mark: OutputMark, *, is_edited: bool) -> UndoOutcome | None:
         """Take the files of the journal back, if this rank is the one to do that."""
@@ -687,6 +758,16 @@ class OutputFiles:
                 self._recorder.stop()
                 self._places.clear()
             self._places.remove_empty()
+
+
+def _naming(paths: set[str], state: LoopState) -> dict[str, tuple[str, int]]:
+    """Return the values of a state that name one of some files, each as the real path and its own digest."""
+    found, names = {}, set(map(os.path.basename, paths))
+    for variable, entry in state.entries().items() if paths else ():
+        value = entry.slot.value
+        if isinstance(value, str | Path) and os.path.basename(value) in names and os.path.realpath(value) in paths:
+            found[variable] = os.path.realpath(value), entry.digest
+    return found
 
 
 def _start_of_process() -> int:

@@ -108,10 +108,11 @@ class HeldFiles:
         reopened = tuple(one.path for one in self.of_libraries if one.close)
         return [one for one in self.descriptors if not one.path.startswith(reopened)]
 
-    def earlier_names(self, saved: Positions) -> dict[str, str]:
-        """Return the names that those files had at a boundary which have others in this run."""
+    def earlier_names(self, saved: Positions, known: Mapping[str, str]) -> dict[str, str]:
+        """Return the names that those files had at a boundary which have others in this run. Some are known."""
         now = [*(one.path for one in self._streams()), *(one.path for one in self.of_libraries)]
-        return earlier_names(now, saved.paths)
+        then = [path for path in saved.paths if path not in known.values()]
+        return {**earlier_names([path for path in now if path not in known], then), **known}
 
     def close(self, saved: Positions) -> None:
         """Let the libraries close their files and runs. All ranks call this."""

@@ -119,6 +119,19 @@ class FileJournal:
             with suppress(OSError):
                 (self.directory / f"pin.{secrets.token_hex(8)}").symlink_to(path)
 
+    def note_committed(self, path: str) -> None:
+        """Say that a call of `on_commit` writes a temporary file, so that no snapshot takes it back."""
+        with suppress(OSError):
+            self.logs.make_directory()
+            with (self.directory / "committed").open("ab") as file:
+                file.write(os.fsencode(f"{path}\0"))
+
+    def committed(self) -> list[str]:
+        """Return these files."""
+        with suppress(OSError):
+            return os.fsdecode((self.directory / "committed").read_bytes()).split("\0")[:-1]
+        return []
+
     def note_loss(self, own: Iterable[str]) -> None:
         """Say that the journal was missing at this resume, and which files a rank knows to be outputs all the same."""
         with suppress(OSError):

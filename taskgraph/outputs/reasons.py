@@ -26,6 +26,7 @@ EXCHANGED = "they have swapped their names, which is not undone"
 BEYOND = "the journal does not reach back to this checkpoint"
 REWOUND = "a rewind has taken them back beyond this checkpoint, and the steps in between do not write them again"
 DAMAGED = "the journal is damaged"
+LARGE_TEMPORARY = "they are temporary, and too large or too many for a snapshot; make them in the working directory"
 NO_JOURNAL = "the journal is missing"
 UNSEEN = "their changes were not seen, since the library of the journal was not loaded into the ranks"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import os
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
@@ -83,9 +84,21 @@ class Relocation(NamedTuple):
         return value
 
 
-def with_moved_files(state: TaskState) -> TaskState:
-    """Return a state whose open files lie in the temporary directories of this batch job, not in those of its own."""
-    for old, new in moves_since(state.origin.get("temporary", {}), os.environ).items():
+@contextmanager
+def moved_back(state: LoopState, moves: Mapping[str, str]) -> Iterator[None]:
+    """Give a state its saved paths within this context, so that it can be compared with that of the earlier launch."""
+    for old, new in moves.items():
+        Relocation(new, old).variables(state)
+    try:
+        yield
+    finally:
+        for old, new in moves.items():
+            Relocation(old, new).variables(state)
+
+
+def with_moved_files(state: TaskState, temporaries: Mapping[str, str] = {}) -> TaskState:
+    """Return a state whose open files lie in the temporary directories of this launch and this batch job."""
+    for old, new in {**temporaries, **moves_since(state.origin.get("temporary", {}), os.environ)}.items():
         move = Relocation(old, new)
         state = state._replace(
             outputs=state.outputs._replace(positions=state.outputs.positions.renamed(move.path)),

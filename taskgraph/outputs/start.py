@@ -8,7 +8,7 @@ imports too, which is why the journal and the code that undoes changes are not a
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
@@ -21,6 +21,7 @@ from taskgraph.outputs.places import JournalPlaces
 from taskgraph.outputs.recorder import PAUSED, FileRecorder, is_child_of_rank
 from taskgraph.outputs.records import START, is_within
 from taskgraph.outputs.scope import scope
+from taskgraph.outputs.temporaries import Temporaries
 from taskgraph.outputs.written_files import WrittenFiles
 from taskgraph.state.origin import own_work
 from taskgraph.system.mpi_finalize import is_job_running
@@ -33,8 +34,10 @@ class ProgramStart:
     ----------
     root
         The working directory at the import of taskgraph.
-    written
+    written, temporaries
         The files that snapshots contain.
+    on_write
+        Is told of each file that Python opens for writing, or renames another one to.
     recorder
         None if no changes are recorded.
     why_not
@@ -44,6 +47,8 @@ class ProgramStart:
     def __init__(self) -> None:
         self.root = _working_directory()
         self.written = WrittenFiles()
+        self.temporaries = Temporaries(self.follows)
+        self.on_write: Callable[[str], None] | None = None
         self.places = JournalPlaces(self.root, os.environ)
         self.recorder: FileRecorder | None = None
         self.why_not = ""
@@ -117,6 +122,11 @@ class ProgramStart:
             if not self._has_job and is_job_running():  # that of `taskgraph.run`, or a graph
                 self.end()
             self.recorder.hear(event, arguments)
+            if self.recorder.settings.phase:
+                self.temporaries.hear(event, arguments, is_setup=self.written.is_listening)
+        if self.on_write is not None and (event == "os.rename" or (event == "open" and arguments[2] & os.O_ACCMODE)):
+            with suppress(TypeError):  # a descriptor
+                self.on_write(os.path.realpath(os.fsdecode(arguments[event == "os.rename"])))
 
     def take_job(self) -> None:
         """Note that a loop over `taskgraph.steps` is about to start its job."""

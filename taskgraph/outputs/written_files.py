@@ -11,6 +11,7 @@ import logging
 import os
 import stat
 import sys
+import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -20,7 +21,7 @@ from typing import Any
 from taskgraph.outputs import reasons
 from taskgraph.outputs.locks import opened
 from taskgraph.outputs.stash import Stash
-from taskgraph.state.adapter import mark_as_scratch
+from taskgraph.state.adapter import instances_of, mark_as_scratch
 from taskgraph.state.origin import frame_of_program, own_work
 
 MOST_BYTES = 16 << 20
@@ -164,6 +165,14 @@ class WrittenFiles:
                     stream.seek(offsets[stream.fileno()])
                 elif self._first.get(self._streams[stream], ()) is None:
                     stream.seek(0, os.SEEK_END)
+
+    def rename(self, names: Mapping[str, str]) -> None:
+        """Tell the streams that continue in other files their names, since the program may ask them."""
+        for stream, path in self._streams.items():
+            if path in names and type(stream) is io.FileIO:
+                stream.name = names[path]
+        for closer in instances_of(vars(tempfile)["_TemporaryFileCloser"]) if names else ():  # removes it by its name
+            closer.name = names.get(os.path.realpath(closer.name), closer.name)
 
 
 def _standard_streams() -> set[str]:

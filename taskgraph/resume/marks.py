@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import os
+from typing import Any, NamedTuple
 
 from taskgraph.state import random_state
 from taskgraph.state.packed import Packed
@@ -35,6 +36,8 @@ class Mark(NamedTuple):
         If the state contains the iterator of the loop: a checksum of how that began. Otherwise 0.
     directories
         The working directory when the loop began, and now (`taskgraph.steps_loop.working_directory`). None: not known.
+    lists
+        The lists that the loop iterates over, each a `taskgraph.steps_loop.saved_list.SavedList` as a plain tuple.
     """
 
     step: int | None
@@ -49,6 +52,13 @@ class Mark(NamedTuple):
     last_item: int = 0
     iterator: int = 0
     directories: tuple[str, str] | None = None
+    lists: tuple[tuple[Any, ...], ...] = ()
+
+    def mentions(self, name: str) -> bool:
+        """Return whether a file name occurs in the variables, the lists or the working directory."""
+        pickles, encoded = (self.state, *(copy for _, copy in self.lists)), os.fsencode(name)
+        parts = (part for one in pickles for part in (one.pickled, *one.large) if isinstance(part, bytes))
+        return any(encoded in part for part in parts) or any(name in path for path in self.directories or ())
 
     def frozen(self) -> Mark:
         """Return a mark that stays the same when the program changes its arrays."""

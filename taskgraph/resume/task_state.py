@@ -116,6 +116,10 @@ class TaskState(NamedTuple):
         """How much of that is expected to be the same in all tasks."""
         return sum(mark.state.shared_bytes for mark in (*self.marks, self.next_step) if mark is not None)
 
+    def mentions(self, name: str) -> bool:
+        """Return whether a file name occurs in the state of one of its loops."""
+        return any(mark.mentions(name) for mark in (*self.marks, self.next_step) if mark is not None)
+
     def shared_among(self, parts: Sequence[Large]) -> list[int]:
         """Return the positions of the shared values in the parts that `to_snapshot` has made of this state."""
         marks = (mark for one in (self, self.at_end) if one is not None for mark in (*one.marks, one.next_step))
@@ -128,7 +132,9 @@ class TaskState(NamedTuple):
         def own(mark: Any) -> Any:
             return mark and mark._replace(directories=None)
 
-        outputs = self.outputs and self.outputs._replace(positions=type(self.outputs.positions)(), names=(), shared=())
+        outputs = self.outputs and self.outputs._replace(
+            positions=type(self.outputs.positions)(), names=(), shared=(), temporaries=()
+        )
         return self._replace(
             marks=tuple(map(own, self.marks)), next_step=own(self.next_step), files={}, outputs=outputs
         )

@@ -16,7 +16,8 @@ from taskgraph._native.objects import integers_above
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.comparison import is_same
-from taskgraph.state.entries import Slot
+from taskgraph.state.digest import checksum
+from taskgraph.state.entries import Entry, Slot, entries_of
 from taskgraph.state.kinds import DICT, LOWEST_ADDRESS, SEQUENCE, SET, kind_of
 from taskgraph.state.snapshot import Found
 from taskgraph.state.walk import MadeWithId, Refused, Rules, Unkeepable, walk
@@ -25,6 +26,9 @@ _CHANGED = (
     "made with the id() of an object, which changes after a failure, and a step has changed it: use the object as the "
     "key, or give it a number"
 )
+
+_ADDRESSES = range(1 << 45, 1 << 48, 8)
+"""Where 64-bit Linux puts objects."""
 
 _left_out: dict[int, object] = {}
 """The tables that count as scratch now, by id."""
@@ -79,6 +83,31 @@ class IdTables:
         for path, (table, first) in self._tables.items():
             if not is_same(_items(table), first, 1):
                 raise MadeWithId(path, _CHANGED)
+
+
+def without_addresses(entries: Mapping[str, Entry]) -> dict[str, Entry]:
+    """Return entries that two processes can compare: a table whose keys are ids counts as the set of its values.
+
+    A restored cache computes its values again for the new ids, which adds nothing to that set. A table of counters
+    begins again, which does.
+    """
+    tables = {path: one for path, one in entries.items() if _is_keyed_by_id(one.slot.value)}
+    inner = tuple(f"{path}[" for path in tables)
+    compared = {path: one._replace(digest=_digest_of_values(one.slot.value)) for path, one in tables.items()}
+    return {path: compared.get(path, one) for path, one in entries.items() if not path.startswith(inner)}
+
+
+def _is_keyed_by_id(table: Any) -> bool:
+    return issubclass(type(table), dict) and dict.__len__(table) > 0 and all(map(_has_address, dict.keys(table)))
+
+
+def _has_address(key: object) -> bool:
+    return any(map(_has_address, key)) if isinstance(key, tuple) else type(key) is int and key in _ADDRESSES
+
+
+def _digest_of_values(table: dict[object, object]) -> int:
+    of_values = (entries_of([Slot("", value)], {}).values() for value in dict.values(table))
+    return checksum(sorted({tuple(one.digest for one in entries) for entries in of_values}))
 
 
 def _items(table: Any) -> list[object]:

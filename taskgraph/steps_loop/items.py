@@ -6,13 +6,13 @@ import gc
 import inspect
 import itertools
 import types
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
 from typing import Any, cast
 
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.notices import say
-from taskgraph.resume.last_item import checksum_of_item
+from taskgraph.resume.last_item import checksum_with_paths, is_same_item
 from taskgraph.resume.position import Batching, batching_of
 from taskgraph.state import random_state
 from taskgraph.state.adapter import Cursor, adapter_of, libraries
@@ -75,16 +75,37 @@ class Items:
             if (item := next(items, _END)) is _END:
                 return
             if not left:
-                self.last = checksum_of_item(item)
+                self.last = checksum_with_paths(item)
                 if self.moves_back:
-                    self.last_as_saved = checksum_of_item(self._as_saved(item))
+                    self.last_as_saved = checksum_with_paths(self.as_saved(item))
             yield item
 
     def ends_at(self, step: int) -> bool:
         """Return whether it is known that no item follows so many. The length of most iterables is only a hint."""
         return False
 
-    def _as_saved(self, item: Any) -> Any:
+    def lists(self) -> list[Sequence[Any]]:
+        """Return the lists and tuples that the items come from, also through `enumerate` and `zip`."""
+        return list(_lists_within(self._source))
+
+    def replace(self, source: Sequence[Any], items: list[Any]) -> bool:
+        """Give one of the `lists` other items before the loop begins. Return whether that is possible."""
+        if source is self._source:
+            self.length = len(items)
+        if isinstance(source, list):
+            source[:] = items  # a step may add to it through a variable
+        elif source is self._source:
+            self._source = tuple(items)
+        else:
+            return False
+        return True
+
+    def resize(self, length: int) -> bool:
+        """Change the number of items, if they are a range. Return whether they are."""
+        return False
+
+    def as_saved(self, item: Any) -> Any:
+        """Return an item with the paths that it had when the state was saved."""
         for move in self.moves_back:
             item = move(item)
         return item
@@ -170,9 +191,12 @@ class _Listed(_Indexed):
     def ends_at(self, step: int) -> bool:
         return isinstance(self._source, Sized) and step >= len(self._source)  # a step may have added to the list
 
+    def lists(self) -> list[Sequence[Any]]:
+        return [self._source] if isinstance(self._source, list | tuple) else []
+
     def place(self) -> bytes:
         first = self._source[:1] if isinstance(self._source, list | tuple) else ()
-        return dumps([checksum(self._as_saved(one)) for one in first if issubclass(type(one), ATOMS)])
+        return dumps([checksum(self.as_saved(one)) for one in first if issubclass(type(one), ATOMS)])
 
     def align(self, place: bytes) -> None:
         if loads(place) != loads(self.place()):
@@ -201,6 +225,11 @@ class _Numbers(_Indexed):
             raise UsageError(f"the loop counts by {self._source.step}, and was saved when it counted by {by}")
         self._source = range(start, self._source.stop, by)
         self.length = len(self._source)
+
+    def resize(self, length: int) -> bool:
+        start, by = self._source.start, self._source.step
+        self._source, self.length = range(start, start + length * by, by), length
+        return True
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
         return iter(self._source[step:])
@@ -254,13 +283,21 @@ class _Stateful(Items):
         if early is not None and self._load(early[0]):
             random_state.restore(early[1])
             items = iter(self._source)
-            if len(list(self.stride(items, 1))) == 1 and self.last == last:
+            if len(list(self.stride(items, 1))) == 1 and is_same_item(last, self.last):
                 return items
         self._load(self._first)
         return super().resume(step, self._start or dumps((random_state.take(), {})))
 
 
 _CHECKED = b"checked "
+
+
+def _lists_within(iterator: Any) -> Iterator[Sequence[Any]]:
+    if type(iterator) in (type(iter([])), type(iter(()))):
+        yield from iterator.__reduce__()[1]
+    elif type(iterator) in (enumerate, zip, map):
+        for inner in iterator.__reduce__()[1]:
+            yield from _lists_within(inner)
 
 
 def _stateful_within(source: Any) -> Iterator[Any]:

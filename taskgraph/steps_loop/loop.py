@@ -7,7 +7,6 @@ state of its end, one around the saved step takes that of the start of its step,
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 import types
@@ -21,7 +20,7 @@ from taskgraph._native.steps import Count
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
-from taskgraph.outputs.relocation import Relocation
+from taskgraph.outputs.relocation import Relocation, moved_back
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import NextStep
@@ -29,6 +28,7 @@ from taskgraph.record.activity import counts_as
 from taskgraph.resume.clocks import is_name_of_time, is_reading, times_among
 from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.edits import Merge, Start, text_of
+from taskgraph.resume.last_item import is_same_item
 from taskgraph.resume.marks import Mark
 from taskgraph.snapshots.samples import Sample
 from taskgraph.state import random_state, seeds
@@ -38,15 +38,17 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
 from taskgraph.steps_loop.counters import Counter, in_nested_loops
+from taskgraph.steps_loop.id_tables import without_addresses
 from taskgraph.steps_loop.items import Items
+from taskgraph.steps_loop.same_items import record_lists, restore_length, restore_lists
 from taskgraph.steps_loop.session import Session
 from taskgraph.steps_loop.variables import Variables
 from taskgraph.steps_loop.working_directory import WorkingDirectory
-from taskgraph.system.invocation import moves_since
 from taskgraph.tasks.framework import LARGE_STATE
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
+_SAVED_ITEMS = "the loop in line {line} has other items than in the first run, and continues with the saved ones"
 _MANY, _MUCH = 10, 256 << 20
 """So many runs of one loop get a warning, or two whose copies have so many bytes."""
 _EACH_A_COPY = (
@@ -102,6 +104,8 @@ class Loop:
         self._outer: Loop | None = outer
         self._has_inner = self._is_over = False
         self._start, self._start_of_items = b"", 0
+        self._lists: tuple[tuple[Any, ...], ...] = ()
+        self._moves: Mapping[str, str] = {}
         self._checks_step = False  # whether the next step is noted for `_snapshot`, or else compared
         self._snapshot: int | None = None
         self._stride = Stride(time.monotonic())
@@ -229,6 +233,8 @@ class Loop:
         with self._spending(self._outer):
             self._directory = WorkingDirectory()
             nbytes = self._find_state()
+            self._moves = {} if saved is None else session.moved_directories()
+            self._settle_items()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
         is_large = session.begin_loop(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
@@ -276,14 +282,30 @@ class Loop:
         if (len(runs) >= _MANY or is_much) and self._session.meetings.rank == 0:
             self._session.warn_once(self._name, _EACH_A_COPY.format(line=self._line))
 
+    def _settle_items(self) -> None:
+        """Give the loop the items of its mark, if it has one, and record them. The ranks then compare their number."""
+        session, items = self._session, self._items
+        marks = () if session.saved is None else (*session.saved.marks, session.saved.next_step)[self._place :]
+        if marks and (mark := marks[0]) is not None and mark.loop == self._name:
+            run = session.resumption(self._moves)
+            items.moves_back = [Relocation(move.new, move.old).copy for move in run.moves]
+            if mark.lists and items.lists() and session.other_ranks is None:
+                has_changed = restore_lists(items, self._state, mark, run)
+            else:
+                items.align(mark.items)
+                has_changed = not self._owners and restore_length(items, mark, run)
+            self.count.steps = items.length
+            if has_changed and session.meetings.rank == 0:
+                session.warn_once(f"items of {self._name}", _SAVED_ITEMS.format(line=self._line))
+            if mark.step is None:
+                self._lists = mark.lists
+                return
+        self._lists = record_lists(items, self._state)
+
     def _resume(self, mark: Mark) -> Iterator[Any] | None:
         """Restore the state of a mark, and return the items from its step on."""
         if mark.loop != self._name:
             raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
-        assert self._session.saved is not None
-        moves = moves_since(self._session.saved.origin.get("temporary", {}), os.environ)
-        self._items.moves_back = [Relocation(new, old).copy for old, new in moves.items()]
-        self._items.align(mark.items)
         if (other_ranks := self._session.other_ranks) is not None:
             mark = other_ranks.with_position(mark, self._items)
         now = self.count.steps = self._items.length
@@ -299,10 +321,10 @@ class Loop:
         if mark.step and not has_iterator:
             self._compare_items(mark)
         self._items.moves_back = []
-        self._directory.restore(mark.directories, edit, moves)
+        self._directory.restore(mark.directories, edit, self._moves)
         if mark.state.pickled:
             with self._refusals(), self._state.places_kept():
-                mark = self._restore(mark, [Relocation(old, new) for old, new in moves.items()])
+                mark = self._restore(mark, self._session.resumption(self._moves).moves)
         if has_iterator and items is not None:
             items, self._items.last = self._state.iterator, mark.last_item
         random_state.restore(mark.random)
@@ -316,20 +338,19 @@ class Loop:
         subject = f"the items of the loop in line {self._line}"
         if self._start_of_items and self._session.meetings.rank == 0:
             log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
-        if mark.last_item and self._items.last and mark.last_item not in (self._items.last, self._items.last_as_saved):
+        is_same = any(is_same_item(mark.last_item, now) for now in (self._items.last, self._items.last_as_saved))
+        if mark.last_item and self._items.last and not is_same:
             why = f"drawn again, and item {mark.step} differs from the first run's"
             note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
 
-    def _restore(self, mark: Mark, moves: list[Relocation]) -> Mark:
-        """Restore the values. Paths follow the temporary directories in `moves`, and a run that was copied."""
+    def _restore(self, mark: Mark, moves: Sequence[Relocation]) -> Mark:
+        """Restore the values. Paths follow the directories in `moves`."""
         assert self._session.saved is not None
-        of_run = self._session.files.relocation(self._session.saved.outputs)
-        if of_run is not None:
-            moves = [of_run, *moves]
         for move in moves:
             mark = mark._replace(start=move.start(mark.start, self._state))
         if self._session.other_ranks is None:
-            self._restore_values(mark)
+            with self._session.files.pairing_streams(self._session.saved.outputs, self._state, mark.start):
+                self._restore_values(mark)
         else:
             with self._session.converting() as other_ranks:
                 unread = () if mark.step is None else self._state.set_by_next_step()
@@ -441,7 +462,9 @@ class Loop:
         random = random_state.take()
         iterator = self._start_of_items if state.pickled and self._state.iterator is not None else 0
         mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
-        return mark._replace(last_item=self._items.last, iterator=iterator, directories=self._directory.take())
+        return mark._replace(
+            last_item=self._items.last, iterator=iterator, directories=self._directory.take(), lists=self._lists
+        )
 
     def gaps_of(self, error: UsageError) -> list[Gap]:
         """Return why the boundaries are put off, given the error of the last one."""
@@ -478,7 +501,8 @@ class Loop:
             session.repeated.note(self._snapshot, state.excerpts)
         else:
             given = Circumstances.of_code(state.names_used(), state.set_by_next_step(), has_scratch=bool(self._scratch))
-            session.compare_step(state.excerpts(), given)
+            with moved_back(state, self._moves):
+                session.compare_step(state.excerpts(), given)
         self._snapshot = None
 
     # ---- for `taskgraph check` ----
@@ -494,11 +518,12 @@ class Loop:
 
     def samples(self) -> Mapping[str, Sample]:
         """Return each value that the loop saves, by path."""
-        entries = self._state.entries()
-        return {
-            path: Sample(None if _is_timer(path, entries) else one.digest, text_of(one), one.is_opaque)
-            for path, one in entries.items()
-        }
+        with moved_back(self._state, self._moves):
+            entries = self._state.entries()
+            return {
+                path: Sample(None if _is_timer(path, entries) else one.digest, text_of(one), one.is_opaque)
+                for path, one in without_addresses(entries).items()
+            }
 
     def copy(self) -> int:
         """Copy the state, and return its size in bytes."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import io
+import re
 import types
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -93,6 +94,25 @@ def causes_in(
             lack = "without a pickle" if top is value else f"that holds {path}, which has no pickle"
             found[type(top)] = Culprit(top_path, f"an object of class {full_name(type(top))} {lack}", remedy)
     return list(found.values())
+
+
+def without_way_back(path: str, value: object, entries: Mapping[str, Entry]) -> Unkeepable:
+    """Return the error for a scratch object that a restore could not put into its place."""
+    owner, name = None, full_name(type(value))
+    if path not in entries:
+        path, owner = _search(value, "another object", entries)
+    if not is_file(type(value)):
+        return Unkeepable(
+            path,
+            f"a scratch {name} without a pickle, in a place that the setup code does not make: "
+            f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
+        )
+    variable = re.split(r"[.\[]| of ", path.removeprefix("global "))[0] if type(owner) is not object else "its variable"
+    return Unkeepable(
+        path,
+        f"the open file {getattr(value, 'name', '')}, within an object that is restored as a copy. If that only writes "
+        f"output, leave it to the setup code with tg.steps(..., scratch=[{variable!r}]): the file is still rolled back",
+    )
 
 
 def _refused(entries: Iterable[Entry]) -> Iterator[tuple[type, Culprit]]:

@@ -24,7 +24,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
 from taskgraph.outputs.files import OutputFiles
-from taskgraph.outputs.relocation import with_moved_files
+from taskgraph.outputs.relocation import Relocation, with_moved_files
 from taskgraph.protocol import steps_actions as do
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest
@@ -38,7 +38,7 @@ from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.marks import Mark
-from taskgraph.resume.provenance import Provenance
+from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState
 from taskgraph.snapshots.definition import Conclude, JobDefinition, JoinedRanks
 from taskgraph.state import directories, large_state, seeds
@@ -52,11 +52,14 @@ from taskgraph.steps_loop.loop_progress import LoopProgress
 from taskgraph.steps_loop.meetings import AllRanks, Meetings, meet_after_job
 from taskgraph.steps_loop.rank_state import RankState
 from taskgraph.steps_loop.repeated_step import RepeatedStep
+from taskgraph.steps_loop.same_items import Resumption
 from taskgraph.steps_loop.signals import OwnHandlers
 from taskgraph.steps_loop.verdict import Protection
 from taskgraph.steps_loop.verification import Verification
 from taskgraph.steps_loop.watched import WatchedProgram
+from taskgraph.steps_loop.writers import wait_for_writers
 from taskgraph.system.host_directory import HostDir
+from taskgraph.system.invocation import moves_since
 from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.tasks.framework import LARGE_STATE, Stored
@@ -156,6 +159,7 @@ class Session:
         self._checked: CheckedRank | None = None
         self._pid = os.getpid()  # a worker of a loader is forked, and runs the same exit handlers
         self._warned_of: set[str] = set()
+        self._moves: dict[str, str] = {}
 
         job.position = lambda: self.progress.position(self.beats, is_resuming=self.saved is not None)
         job.definition = _StepsDefinition(self, provenance)
@@ -224,16 +228,17 @@ class Session:
     def arrive(self, excerpts: Callable[[], Excerpts]) -> bool:
         """Report that the program has reached the step of the saved state. Return whether that step is compared."""
         assert self.saved is not None
-        saved, progress, edit = with_moved_files(self.saved), self.progress, self.state.edit
+        saved, progress, edit = with_moved_files(self.saved, self._moves), self.progress, self.state.edit
         progress.steps_before = saved.earlier_steps
         has_worked = self.job.has_kept_steps = progress.has_worked
         if not has_worked:
             progress.note_boundary(self._engine.epoch)
 
         is_edited = self.other_ranks is not None or (edit is not None and edit.is_edited)
+        moves = self._moves | moves_since(saved.origin.get("temporary", {}), os.environ)
         if self.other_ranks is not None:
             self.other_ranks.arrive(self.beats)
-        self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited)
+        self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited, moves=moves)
         if self.other_ranks is not None:
             with self.files.committing(has_calls=True):
                 self.other_ranks.make_calls()
@@ -348,6 +353,7 @@ class Session:
         boundary.began, state, has_memory = time.monotonic(), None, True
         try:
             try:
+                wait_for_writers()
                 self.files.flush()
             finally:
                 mark = boundary.take()  # other ranks may wait in a collective adapter
@@ -389,7 +395,7 @@ class Session:
         assert state is not None
         with self._in_engine():
             self.verdict.saved()
-            outputs = self.files.advance(self._engine.epoch + 1, commit.clock)
+            outputs = self.files.advance(self._engine.epoch + 1, commit.clock, state.mentions)
             self.state.current = state._replace(gaps=self.verdict.lossy, outputs=outputs)
             self._next_epoch(is_written=commit.is_written, defers_stop=commit.defers_stop)
             if commit.is_repeated:
@@ -496,6 +502,29 @@ class Session:
         with self._in_engine():
             engine.call(partial(large_state.claim, engine.memory, nbytes - shared, config, hosts))
             engine.call(partial(large_state.claim_shared, engine.shared_memory, shared, config, hosts))
+
+    def moved_directories(self) -> dict[str, str]:
+        """Return the temporary paths that this launch has in place of saved ones. All ranks call this."""
+        assert self.saved is not None
+        saved, own = self.saved, self.files.fill_temporaries(self.saved.outputs)
+        with self._in_engine():
+            has_any = self.meetings.meet("on the way to the saved step", bool(own))[0]
+            of_ranks = self.meetings.allgather(own) if has_any else []  # a rank may have told the others its path
+        self._moves = {old: new for moves in of_ranks for old, new in moves.items()}
+        used = {old: new for old, new in self._moves.items() if old in own or saved.mentions(os.path.basename(old))}
+        return used | moves_since(saved.origin.get("temporary", {}), os.environ)
+
+    def resumption(self, moves: Mapping[str, str]) -> Resumption:
+        """Return how this run relates to the one that has saved the state, given the `moved_directories`."""
+        assert self.saved is not None
+        edit, of_run = self.state.edit or Edit(), self.files.relocation(self.saved.outputs)
+        return Resumption(
+            is_new_run=self.saved.origin.get("run") != self.state.origin.get("run"),
+            is_edited=bool(edit.is_edited or edit.is_extended or edit.environment or edit.of_other_ranks),
+            option=self.job.config.resume,
+            moves=[*filter(None, [of_run]), *(Relocation(old, new) for old, new in moves.items())],
+            written_by_steps=self.files.written_by_steps,
+        )
 
     def frozen_at_end(self, mark: Mark, *, is_saved: bool) -> Mark:
         """Return a copy of the mark of an outermost loop that has ended."""

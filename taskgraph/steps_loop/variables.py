@@ -19,7 +19,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.state import holdings
-from taskgraph.state.adapter import full_name, libraries, load_adapters
+from taskgraph.state.adapter import libraries, load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of, is_found_by_name
 from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.by_name import named_in_texts
@@ -39,14 +39,15 @@ from taskgraph.state.opaque import opaque_among
 from taskgraph.state.origin import is_of_library, is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
-from taskgraph.state.pickling import NO_TASK, StatePickler
+from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
 from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
 from taskgraph.steps_loop.id_tables import IdTables
 from taskgraph.steps_loop.left_out import places_kept, without_place
 from taskgraph.steps_loop.library_variables import LibraryVariables
-from taskgraph.steps_loop.refusals import Culprit, causes_in
+from taskgraph.steps_loop.refusals import Culprit, causes_in, without_way_back
+from taskgraph.steps_loop.writers import adapt_writers
 
 _PLAIN = (
     int,
@@ -149,6 +150,8 @@ class Variables(LoopState):
             if used.values().keys() == shared.keys():
                 break
         cover(reached)
+        if adapt_writers(reached):
+            return self._used_by_functions(keeps_all=keeps_all)
         self._absent = [one for one in self._of_modules() if one.key in used.attributes and one.key not in one.holder]
         self._codes = used.functions | {frame.f_code: frame.f_globals for frame in self._frames}
         for module in [one for one in values if is_found_by_name(one) and is_of_program(one.__name__)]:
@@ -359,7 +362,30 @@ class Variables(LoopState):
         names = set() if self._is_owned else set_by_next_step(frame.f_code, frame.f_lasti)
         return set(names) - {one.path for one in self._used} - named_in_texts(frame, frozenset(frame.f_locals))
 
-    # ---- the iterator of the loop ----
+    # ---- the items of the loop ----
+
+    @property
+    def paths(self) -> Mapping[int, str]:
+        """The paths of the objects that are restored in place, by id."""
+        return self._all_paths()
+
+    def pickle(self, value: object, most_bytes: int) -> Packed:
+        """Return a copy of a value that may refer to these objects. It is empty if there is none of this size."""
+        stream, large = _LimitedStream(most_bytes), list[Any]()
+        memory = [self._found[path][0] for path in self._memory]
+        try:
+            StatePickler(stream, self.paths, NO_TASK, large, memory, is_state=True).dump(value)
+        except Exception:  # pickle raises errors of any type
+            return Packed()
+        copy = Packed(stream.getvalue(), tuple(large))
+        return copy.frozen() if copy.nbytes <= most_bytes else Packed()
+
+    def unpickle(self, copy: Packed) -> Any:
+        """Return the value of such a copy. None: it is empty, or needs what this run does not have."""
+        try:
+            return StateUnpickler(copy, self.known()).load()
+        except Exception:
+            return None
 
     @property
     def iterator(self) -> Any:
@@ -407,12 +433,7 @@ class Variables(LoopState):
         finally:
             self._left_out = {}
         if left_out and (lost := without_place(left_out, self._places(), self._all_paths())):
-            name = full_name(type(lost[1]))
-            raise Unkeepable(
-                lost[0],
-                f"a scratch {name} without a pickle, in a place that the setup code does not make: "
-                f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
-            )
+            raise without_way_back(*lost, self._places())
         return state
 
     def _leave_out_after(self, error: Unkeepable) -> bool:
@@ -473,6 +494,19 @@ class Variables(LoopState):
             if slot.parent and slot.path in variables:
                 assign(slot.holder, slot.key, variables[slot.path])
         self._of_libraries.begin_again()  # loading a pickle may have made objects that count themselves
+
+
+class _LimitedStream(io.BytesIO):
+    """Ends a pickle that has become too long."""
+
+    def __init__(self, most_bytes: int) -> None:
+        super().__init__()
+        self._most_bytes = most_bytes
+
+    def write(self, data: Any, /) -> int:
+        if self.tell() > self._most_bytes:
+            raise OverflowError
+        return super().write(data)
 
 
 def function_in(frame: types.FrameType) -> types.FunctionType:

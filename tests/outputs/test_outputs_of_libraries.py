@@ -204,3 +204,20 @@ def test_without_the_preloaded_library_an_open_hdf5_file_is_a_gap(tmp_path):
     """
     done = run(write(tmp_path, source), ranks=None, checkpoint="saved")
     assert "results.h5 is open across steps in a library whose writes are not recorded" in done.stdout, done
+
+
+@needs("loguru")
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("options", ["", "enqueue=True", "rotation=8"])
+def test_a_file_sink_of_loguru_has_each_line_once(tmp_path, options):
+    before = f"""
+        import glob
+        from loguru import logger
+        logger.remove(), logger.add("run.log", format="{{message}}", {options})"""
+    step = """
+            logger = logger.bind(step=step)
+            logger.info(step)"""
+    after = """
+        logger.complete()
+        say([open(name).read() for name in sorted(glob.glob("run*.log"))])"""
+    killed_twice(tmp_path, before, step, after)
