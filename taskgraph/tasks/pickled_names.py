@@ -90,6 +90,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("set gradient", "adapters.libraries.torch.tensors.set_gradient", "loop.state.tensors.set_gradient"),
     ("refuse backward", "adapters.libraries.torch.tensors._raise", "loop.state.tensors._raise"),
     ("set hooks", "adapters.libraries.torch.tensors._complete", "loop.state.tensor_hooks._complete"),
+    ("set attributes of a tensor", "adapters.libraries.torch.tensors._set_attributes", ""),
     ("restored allocation", "state.devices.RestoredAllocation", ""),
     ("itself", "state.devices.itself", ""),
     ("storage on a device", "adapters.libraries.torch.storages.DeviceStorage", ""),

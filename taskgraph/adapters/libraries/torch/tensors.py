@@ -1,4 +1,4 @@
-"""Tensors, with their gradients and hooks.
+"""Tensors, with their gradients, hooks and attributes.
 
 Tensors and arrays of NumPy that share their memory still do so afterwards. ``backward()`` never reaches a tensor that
 an earlier step has computed, so only the hooks of leaves count.
@@ -147,6 +147,21 @@ def _complete(tensor: Any, state: tuple[Any, list[Hooks]]) -> None:
     set_hooks(tensor, state[1])
 
 
+def _with_attributes(made: Reduced, tensor: Any) -> Reduced:
+    """Add the attributes of a tensor to how it is made. The pickle of a subclass has them already, if it is a leaf."""
+    if not vars(tensor) or (type(tensor) is not torch.Tensor and tensor.is_leaf):
+        return made
+    state, _, _, fill = made[2:] or (None,) * 4
+    return *made[:2], (dict(vars(tensor)), fill, state), None, None, _set_attributes
+
+
+def _set_attributes(tensor: Any, content: tuple[dict[str, object], Callable[[Any, Any], None] | None, Any]) -> None:
+    attributes, fill, state = content
+    vars(tensor).update(attributes)
+    if fill is not None:
+        fill(tensor, state)
+
+
 def set_gradient(tensor: Any, gradient: Any) -> None:
     """Assign the gradient of a tensor."""
     tensor.grad = gradient
@@ -191,8 +206,9 @@ class Storages:
             return _memory, (ArrayContent(data) if is_state and data.nbytes >= LARGE else data.copy(),)
         made = self._reduce(value) or (self._reduce_on_device(value) if is_state else None)
         if is_state and hooks_of(value):
-            return with_hooks(made or value.__reduce_ex__(5), value)
-        return made or reduce_tensor(value)
+            made = with_hooks(made or value.__reduce_ex__(5), value)
+        made = made or reduce_tensor(value)
+        return _with_attributes(made, value) if made and is_state else made
 
     def _reduce_on_device(self, tensor: Any) -> Reduced | None:
         is_usual = type(tensor) is torch.Tensor and tensor.grad_fn is None
