@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
+from taskgraph.state.draws import reduce_without_draws
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
 from taskgraph.state.random_state import is_of_process
@@ -78,7 +79,7 @@ def fingerprint(
         elif not is_of_process(value):
             found[path] = checksum(kind.hidden(value))
         if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
-            found[path] ^= checksum([checksum_of_atoms((one,)) for one in value.__reduce_ex__(4)[1]])
+            found[path] ^= checksum([checksum_of_atoms((one,)) for one in reduce_without_draws(value, 4)[1]])
     return found
 
 

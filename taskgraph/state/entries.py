@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import collections
 import ctypes
-import pickle
 import types
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,6 +20,7 @@ from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.state.adapter import adapt, adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
+from taskgraph.state.draws import RewindingPickler
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.state.origin import is_of_library, is_of_program, is_standard
@@ -201,7 +201,7 @@ def _digest_of_pickle(value: object) -> int:
     if is_own_device(value):
         return 0
     found = xxhash.xxh3_64()
-    pickler = pickle.Pickler(types.SimpleNamespace(write=found.update), protocol=4)
+    pickler = RewindingPickler(types.SimpleNamespace(write=found.update), protocol=4)
     pickler.fast = True
     try:
         if not is_data(value):

@@ -51,6 +51,7 @@ from taskgraph.state.attributes import (
 from taskgraph.state.comparison import is_same
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.state.cpython.sets import fill_set, layout_of
+from taskgraph.state.draws import plain_pickle, reduce_without_draws
 from taskgraph.state.files import (
     CSV_READER,
     FILE_TO_READ,
@@ -376,7 +377,7 @@ def reduced(value: Any) -> Any:
     if not HAVE_PICKLES and type(value).__module__ == "itertools":
         return reduce_iterator(value)
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        return value.__reduce_ex__(4)
+        return reduce_without_draws(value, 4)
 
 
 class _Cached(Kind):
@@ -465,7 +466,7 @@ class _Opaque(Kind):
         found = xxhash.xxh3_64()
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
             found.update(_progress_of(value))
-            found.update(pickle.dumps(value, protocol=5, buffer_callback=lambda one: found.update(one.raw())))
+            found.update(plain_pickle(value, buffer_callback=lambda one: found.update(one.raw())))
         return found.intdigest()
 
 
@@ -587,7 +588,7 @@ class _Reduced(Kind):
     """An object that restores its state by ``__setstate__``."""
 
     def content(self, value: Any) -> Any:
-        return value.__reduce_ex__(4)[2]
+        return reduce_without_draws(value, 4)[2]
 
     def fill(self, value: Any, content: Any) -> None:
         # A library may not restore all of an object, and may refuse to assign a constant.
@@ -676,12 +677,12 @@ def kind_of(value: object) -> Kind | None:
     if is_filled_once(type(value)):
         return None
     if _says_its_state(value):
-        copy = value.__reduce_ex__(4)
+        copy = reduce_without_draws(value, 4)
         state = copy[2] if isinstance(copy, tuple) and len(copy) > 2 else None
         return None if state is None or state == {} else REDUCED  # an exception has {} once somebody has looked at it
     if consists_of_lists(value):
         return OBJECT
-    if isinstance(type(value).__reduce__, types.FunctionType) and not any(value.__reduce__()[2:]):
+    if isinstance(type(value).__reduce__, types.FunctionType) and not any(reduce_without_draws(value, 4)[2:]):
         return None  # it is made from its arguments, and has no other state
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None
 
@@ -780,7 +781,7 @@ def is_refused_by_pickle(value: Any) -> bool:
     return not can_be_pickled(value, lambda one: kind_of(one) or reduced(one))
 
 
-def can_be_pickled(value: object, dump: Callable[[Any], object] = pickle.dumps) -> bool:
+def can_be_pickled(value: object, dump: Callable[[Any], object] = plain_pickle) -> bool:
     """Return whether a function that pickles accepts an object. Classes refuse by exceptions of any type."""
     try:
         with warnings.catch_warnings(action="ignore"):

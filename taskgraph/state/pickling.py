@@ -35,6 +35,7 @@ from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.devices import AllocationOf
 from taskgraph.state.dict_views import reduce_dict_view
+from taskgraph.state.draws import reduce_without_draws, takes_part_in_saving
 from taskgraph.state.entries import LeftOut
 from taskgraph.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.state.generators import reduce_generator
@@ -284,7 +285,10 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
                 raise pickle.PicklingError(f"its copies are of another class than this {cls.__name__}")
         if _is_special(cls):
             return self._reduce_special(value, is_state)
-        return reduce_constant(value) or self._reduce_object(value) or NotImplemented
+        if made := reduce_constant(value) or self._reduce_object(value):
+            return made
+        is_asked = takes_part_in_saving(cls) and cls not in self.dispatch_table
+        return reduce_without_draws(value, 5) if is_asked else NotImplemented
 
     def _reduce_array(self, array: NDArray[Any], is_state: bool) -> Any:
         for memory in self._memory:
