@@ -18,7 +18,7 @@ from typing import NoReturn, Protocol, runtime_checkable
 from taskgraph.checkpoints.place import anchored
 from taskgraph.config import CheckPlan, from_environment
 from taskgraph.ids import TaskId
-from taskgraph.protocol.verdict import Facts
+from taskgraph.protocol.verdict import Facts, Unseen
 from taskgraph.snapshots.samples import Sample
 from taskgraph.system.invocation import command_directory, inherited_environment
 
@@ -121,8 +121,16 @@ class CheckRecorder:
         if done == self._tasks or steps > _MOST_TIMES * self._plan.steps:
             self.end()
 
-    def write(self, *, uses_steps: bool = False, gaps: Sequence[str] = (), facts: Facts | None = None) -> None:
-        """Write the record, with the reasons why the program is not protected, and the facts of its verdict."""
+    def write(
+        self,
+        *,
+        uses_steps: bool = False,
+        gaps: Sequence[str] = (),
+        facts: Facts | None = None,
+        unseen: Unseen | None = None,
+        internals: Mapping[str, int] | None = None,
+    ) -> None:
+        """Write the record. The arguments become fields of `taskgraph.testing.check.CheckRecord`."""
         record = {
             "has_checkpoint": self.is_recording,
             "steps": max(self._steps.values(), default=0),
@@ -132,6 +140,8 @@ class CheckRecorder:
             "uses_steps": uses_steps,
             "gaps": gaps,
             "facts": facts or {},
+            "unseen": unseen or Unseen(),
+            "internals": internals or {},
             "own_options": self._own_options,
             "modules": [name for name in list(sys.modules) if "." not in name and name not in sys.stdlib_module_names],
         }

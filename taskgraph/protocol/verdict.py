@@ -1,4 +1,4 @@
-"""Decide whether a resumed job is verified, not verified, or not protected. No I/O.
+"""Decide whether a resumed job is verified, lacks evidence, is in doubt, or is not protected. No I/O.
 
 Rule 1: only evidence verifies a job: a repeated step that agreed with its first run, or a check that has passed.
 Rule 2: evidence belongs to the facts under which it was gathered: source, inputs, ranks and versions of libraries. If
@@ -6,12 +6,13 @@ Rule 2: evidence belongs to the facts under which it was gathered: source, input
 Rule 3: a value that has differed in a repeated step revokes all evidence, earlier or later, since the result may
     already contain the error. Only a passed check that has set this value aside as a timer explains it.
 Rule 4: a failed check outweighs a repeated step that agreed. It has compared more steps, and whole values.
+Rule 5: neither kind of evidence covers a saved object that could not be read, so such an object prevents verification.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple
@@ -30,7 +31,13 @@ class Assurance(IntEnum):
 
     VERIFIED = 0
     NOT_VERIFIED = 1
-    NOT_PROTECTED = 2
+    IN_DOUBT = 2
+    NOT_PROTECTED = 3
+
+
+_WORDS = "verified", "not verified", "not verified, and in doubt", "NOT PROTECTED"
+_STORED = Assurance.VERIFIED, Assurance.NOT_VERIFIED, Assurance.NOT_PROTECTED, Assurance.IN_DOUBT
+"""The result of a check contains an index into this."""
 
 
 class ResumeVerdict(NamedTuple):
@@ -40,7 +47,40 @@ class ResumeVerdict(NamedTuple):
     reason: str
 
     def __str__(self) -> str:
-        return f"{('verified', 'not verified', 'NOT PROTECTED')[self.assurance]}: {self.reason}"
+        return f"{_WORDS[self.assurance]}: {self.reason}"
+
+
+class Unseen(NamedTuple):
+    """The paths of the saved objects that a comparison says nothing about.
+
+    Attributes
+    ----------
+    unread
+        Those whose values cannot be read.
+    copies
+        Compiled objects that a resume replaces, each by a copy of its own.
+    """
+
+    unread: Sequence[str] = ()
+    copies: Sequence[str] = ()
+
+    def joined(self, other: Unseen) -> Unseen:
+        """Return the objects of both."""
+        return Unseen(_bounded((*self.unread, *other.unread)), _bounded((*self.copies, *other.copies)))
+
+    def verdict(self, excused: Sequence[str]) -> ResumeVerdict | None:
+        """Return the best verdict that these objects allow. None: all of them match the excused patterns."""
+        unread, copies = (listed(outermost(path for path in paths if not matches(path, excused))) for paths in self)
+        if copies:
+            why = f"a resume makes separate copies of the compiled objects {copies}, and may cut links between them"
+            return ResumeVerdict(Assurance.IN_DOUBT, why)
+        why = f"taskgraph cannot read {unread}, and so cannot tell whether all state is restored"
+        return ResumeVerdict(Assurance.NOT_VERIFIED, why) if unread else None
+
+
+def _bounded(paths: Iterable[str]) -> tuple[str, ...]:
+    unique = tuple(dict.fromkeys(paths))
+    return (*unique[:_MOST_DOUBTS], "further values") if unique[_MOST_DOUBTS:] else unique
 
 
 def changes(then: Facts, now: Facts) -> str:
@@ -80,7 +120,7 @@ class CheckResult:
 
     def encode(self) -> str:
         """Return the result as JSON."""
-        return json.dumps(asdict(self))
+        return json.dumps(asdict(self) | {"verdict": [_STORED.index(self.verdict.assurance), self.verdict.reason]})
 
     @classmethod
     def decode(cls, text: str) -> CheckResult | None:
@@ -88,10 +128,10 @@ class CheckResult:
         try:
             fields = json.loads(text)
             assurance, reason = fields["verdict"]
-            verdict, budget_s = ResumeVerdict(Assurance(assurance), str(reason)), fields["short_budget_s"]
+            verdict, budget_s = ResumeVerdict(_STORED[assurance], str(reason)), fields["short_budget_s"]
             ignored, timers = (tuple(map(str, fields[name])) for name in ("ignored", "timers"))
             return cls(verdict, dict(fields["facts"]), ignored, timers, None if budget_s is None else float(budget_s))
-        except (ValueError, TypeError, KeyError):
+        except (ValueError, TypeError, LookupError):
             return None
 
 
@@ -111,6 +151,8 @@ class ResumeEvidence:
         The check that was made under these facts.
     lack
         Why there is no evidence, for the case that there is none.
+    unseen
+        The objects that any of the resumes has restored without evidence.
     """
 
     facts: Facts = field(default_factory=dict)
@@ -118,10 +160,11 @@ class ResumeEvidence:
     doubts: tuple[str, ...] = ()
     check: CheckResult | None = None
     lack: str = "no step was repeated and compared after the resume"
+    unseen: Unseen = field(default_factory=Unseen)
 
     def resumed(self, facts: Facts, check: CheckResult | None) -> ResumeEvidence:
         """Return what is left of this evidence in a new launch, given its facts and the stored check."""
-        now = ResumeEvidence(facts, self.agreement, self.doubts, check)
+        now = ResumeEvidence(facts, self.agreement, self.doubts, check, unseen=self.unseen)
         if check is not None and (changed := changes(check.facts, facts)):
             now = replace(now, check=None, lack=f"{changed} since the program was checked")
         if self.agreement and (changed := changes(self.facts, facts)):
@@ -140,8 +183,11 @@ class ResumeEvidence:
 
     def doubted(self, paths: Iterable[str]) -> ResumeEvidence:
         """Return the evidence after these paths have differed in a repeated step."""
-        doubts = tuple(dict.fromkeys((*self.doubts, *paths)))
-        return replace(self, doubts=(*doubts[:_MOST_DOUBTS], "further values") if doubts[_MOST_DOUBTS:] else doubts)
+        return replace(self, doubts=_bounded((*self.doubts, *paths)))
+
+    def restored(self, unseen: Unseen) -> ResumeEvidence:
+        """Return the evidence after a resume has restored these objects."""
+        return replace(self, unseen=self.unseen.joined(unseen))
 
     @property
     def excused(self) -> tuple[str, ...]:
@@ -157,7 +203,11 @@ class ResumeEvidence:
         if checked is not None and checked.assurance is Assurance.NOT_PROTECTED:
             return checked
         if unexplained := outermost(path for path in self.doubts if not matches(path, self.excused)):
-            return ResumeVerdict(Assurance.NOT_VERIFIED, f"a repeated step gave other values to {listed(unexplained)}")
+            return ResumeVerdict(Assurance.IN_DOUBT, f"a repeated step gave other values to {listed(unexplained)}")
+        if checked is not None and checked.assurance is Assurance.IN_DOUBT:
+            return checked
+        if limited := self.unseen.verdict(self.excused):
+            return limited
         if checked is not None and checked.assurance is Assurance.VERIFIED:
             return checked
         if self.agreement:
@@ -166,12 +216,12 @@ class ResumeEvidence:
 
     def encode(self) -> str:
         """Return the part that a snapshot carries to the next launch. Each launch reads the check anew."""
-        if not (self.agreement or self.doubts):
+        if not (self.agreement or self.doubts or any(self.unseen)):
             return ""
-        return json.dumps([dict(self.facts) if self.agreement else {}, self.agreement, self.doubts])
+        return json.dumps([dict(self.facts) if self.agreement else {}, self.agreement, self.doubts, *self.unseen])
 
     @classmethod
     def decode(cls, text: str) -> ResumeEvidence:
         """Return the evidence that `encode` has written."""
-        facts, agreement, doubts = json.loads(text) if text else ({}, "", ())
-        return cls(facts, agreement, tuple(doubts))
+        facts, agreement, doubts, *unseen = json.loads(text) if text else ({}, "", ())
+        return cls(facts, agreement, tuple(doubts), unseen=Unseen(*map(tuple, unseen)))

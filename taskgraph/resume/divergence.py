@@ -4,8 +4,9 @@ Each value that differs is put into one of three classes, and the worst class de
 
 Rule 1: a difference is rounding only if something in the process can reorder a sum, and only if it is within the
     precision of its type and small beside what the step has changed.
-Rule 2: a difference is doubtful if it has a possible cause other than lost state: a clock, unwritten memory, or
-    rounding errors that the step has amplified. It is listed, and neither raises an alarm nor verifies the job.
+Rule 2: a difference is doubtful if it has a possible cause other than lost state: a clock, unwritten memory,
+    rounding errors that the step has amplified, or a cache that an object leaves out of its saved form. It is listed,
+    and neither raises an alarm nor verifies the job.
 Rule 3: any other difference is lost state.
 Rule 4: equal values are evidence only if the step has computed some of them. A step counter proves nothing.
 """
@@ -106,6 +107,10 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
     found |= dict.fromkeys(_following_from_rounding(found, first, second), Agreement.DOUBTFUL)
     for path in differing(first, second, lambda one, other: one.digest == other.digest, only_common=True):
         found.setdefault(path, _classify_unseen(path, first[path], given))
+    # A copy that no longer follows the steps has lost its link to another compiled object.
+    frozen = (path for path, one in first.items() if one.has_changed and not second.get(path, one).has_changed)
+    found |= {path: Agreement.DIFFERENT for path in frozen if not matches(path, given.excused)}
+    found |= {path: min(one, Agreement.DOUBTFUL) for path, one in found.items() if first[path].is_internal}
     worst = max(found.values(), default=Agreement.SAME)
     if worst is Agreement.SAME and not _has_computed(before, first, second, given):
         return StepComparison(Agreement.UNKNOWN)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import re
 import sys
 import types
 import weakref
@@ -96,6 +97,20 @@ def attributes_without_caches(value: object) -> dict[str, object]:
     if cls.__getstate__ is object.__getstate__ or is_of_program(cls.__module__):
         return attributes
     return {name: one for name, one in attributes.items() if "cache" not in name}
+
+
+def telling_attributes(value: object) -> dict[str, object]:
+    """Return the attributes that show whether an object has changed: all but its caches and its addresses."""
+    return {
+        name: one
+        for name, one in attributes_of(value).items()
+        if not (_CACHES.search(name) or isinstance(getattr(type(value), name, None), functools.cached_property))
+        and not (type(one) is int and one in _ADDRESSES)
+    }
+
+
+_CACHES = re.compile(r"cach|memo(?!ry)|hash|^_?pid$", re.IGNORECASE)
+_ADDRESSES = range(1 << 32, 1 << 48, 8)
 
 
 def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping[str, object]) -> None:

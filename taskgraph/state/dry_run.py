@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import gc
 import mmap
-import pickle
 import time
 import types
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -21,17 +20,21 @@ from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType
 from taskgraph.garbage import without_collections
-from taskgraph.protocol.paths import differing
-from taskgraph.state.adapter import Adapter, adapter_of, full_name
-from taskgraph.state.attributes import attributes_of, builtin_type
+from taskgraph.protocol.paths import differing, listed
+from taskgraph.state import random_state
+from taskgraph.state.adapter import full_name
+from taskgraph.state.attributes import attributes_of, builtin_type, named, telling_attributes
 from taskgraph.state.budget import BUDGET, SHARE
 from taskgraph.state.digest import Prints, fingerprint
+from taskgraph.state.draws import plain_pickle, takes_part_in_saving
 from taskgraph.state.entries import Entry
+from taskgraph.state.excerpts import has_own_pickle
 from taskgraph.state.gaps import Gap
 from taskgraph.state.isolation import Untried
 from taskgraph.state.kinds import REDUCED, reduced
 from taskgraph.state.origin import is_of_program, is_standard, own_work
 from taskgraph.state.pickling import takes_part_in_loading
+from taskgraph.state.readings import readings_of
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.trial_copies import SMALL, TrialPickle, is_plain, made_anew, trial
 from taskgraph.state.walk import Among
@@ -85,7 +88,7 @@ class DryRun:
         """Yield a gap for each class whose own pickle cannot be loaded."""
         for entry in entries:
             value, cls = entry.slot.value, type(entry.slot.value)
-            if not (entry.is_opaque and _has_own_pickle(cls)) or _is_constant(value):
+            if not (entry.is_opaque and has_own_pickle(cls)) or _is_constant(value):
                 continue
             if entry.kind is REDUCED and cls not in self._at_start and BUDGET.has_time():
                 with BUDGET.spending():
@@ -125,12 +128,15 @@ class DryRun:
 
     def _try(self, entry: Entry, *, has_steps: bool) -> Iterator[Gap]:
         value, cls, why = entry.slot.value, type(entry.slot.value), None
+        effects: list[str] = []
         if cls in _history.refused:
             return
         is_in_place = entry.kind is REDUCED and (id(value) in self._paths or not has_steps)
         with BUDGET.spending(), without_collections():
             try:
-                if not (self._is_restored(value, has_steps) if is_in_place else self._is_copied(value, has_steps)):
+                if effects := _changed_by_pickling(entry.slot.path, value):
+                    why = f"whose pickling changes {listed(effects)}, so snapshots may change the result"
+                elif not (self._is_restored(value, has_steps) if is_in_place else self._is_copied(value, has_steps)):
                     why = "whose pickle gives an inexact copy, so a resume would fail"
             except _LoadError as error:
                 why = f"that its pickle does not restore: {error}".rstrip(".")
@@ -140,7 +146,7 @@ class DryRun:
         if why is not None:
             _history.refused.add(cls)
             remedy = how_to_save(cls, is_made_in_loop=has_steps and not is_in_place)
-            yield Gap(entry.slot.path, f"an object of class {full_name(cls)} {why}", remedy, stops_resume=True)
+            yield Gap(entry.slot.path, f"an object of class {full_name(cls)} {why}", remedy, stops_resume=not effects)
 
     def _is_copied(self, value: object, compares: bool) -> bool:
         """Return whether an object that a resume replaces by a copy has the same checksums afterwards."""
@@ -160,7 +166,7 @@ class DryRun:
         number, first, start = self._at_start.get(type(value), (0, now, None))
         if number != id(value):
             first, start = now, None
-        target = start or _plain_pickle(value) or TrialPickle(arguments, None)
+        target = start or _stand_in_pickle(value) or TrialPickle(arguments, None)
         with trial(pickled, others, target):
             stand_ins, restored = others.load(), target.load()
             with _as_in_a_resume():
@@ -178,6 +184,20 @@ class DryRun:
             return not (compares and differing(now, _prints_of(restored)))
 
 
+def _changed_by_pickling(path: str, value: object) -> list[str]:
+    """Return what each further pickle of an object changes: its attributes, or the process's random generators."""
+    if not takes_part_in_saving(type(value)):
+        return []
+
+    def read() -> dict[str, object]:
+        readings = readings_of(named(telling_attributes(value)), ())
+        return {path + label: one for label, one in readings.items()} | random_state.positions()
+
+    before, again = read(), read()
+    reduced(value)
+    return [name for name in differing(before, read()) if before.get(name) == again.get(name)]
+
+
 class _LoadError(Exception):
     """A library has raised an exception that would end a resume."""
 
@@ -193,18 +213,12 @@ def _as_in_a_resume() -> Iterator[None]:
 
 
 @PerType
-def _has_own_pickle(cls: type) -> bool:
-    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
-    return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
-
-
-@PerType
 def _is_of_library(cls: type) -> bool:
     """Return whether a library's code decides what the copies of a class contain. Snapshots try that of the program."""
     says_how = takes_part_in_loading(cls) or isinstance(cls.__getstate__, types.FunctionType)
     is_compiled = not is_standard(builtin_type(cls))
     is_foreign = not (is_of_program(cls.__module__) or str(cls.__module__).startswith("taskgraph."))
-    return (says_how or is_compiled) and is_foreign and _has_own_pickle(cls) and not issubclass(cls, type)
+    return (says_how or is_compiled) and is_foreign and has_own_pickle(cls) and not issubclass(cls, type)
 
 
 def _is_constant(value: object) -> bool:
@@ -219,7 +233,7 @@ def _prints_of(value: object, others: Mapping[str, object] | None = None) -> Pri
         return {f"{type(error).__name__}": 0}
 
 
-def _plain_pickle(value: object) -> TrialPickle | None:
+def _stand_in_pickle(value: object) -> TrialPickle | None:
     """Return the pickle of a stand-in for an object, if its attributes can make one."""
     with suppress(Untried):
         return TrialPickle(value, None) if is_plain(type(value)) else None
@@ -228,7 +242,7 @@ def _plain_pickle(value: object) -> TrialPickle | None:
 
 def _small_pickle(value: object) -> TrialPickle | None:
     """Do the same for a pickle that is kept for later, and so must not keep much memory alive."""
-    pickled = _plain_pickle(value)
+    pickled = _stand_in_pickle(value)
     return pickled.frozen() if pickled is not None and pickled.nbytes <= SMALL else None
 
 
@@ -246,8 +260,8 @@ def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
     owners = [one.slot for one in entries if one.is_opaque and one.kind is None][:_MOST_TRIALS] if views else []
     for owner in owners:
         with own_work(), suppress(Exception):  # pickle raises errors of any type
-            plain = pickle.dumps(owner.value)
-            if len(plain) <= MOST_BYTES and plain == pickle.dumps(owner.value):
+            plain = plain_pickle(owner.value)
+            if len(plain) <= MOST_BYTES and plain == plain_pickle(owner.value):
                 for view in [one for one in views if _pickle_if_changed(owner.value, one.value) != plain]:
                     why = f"a view of the memory of {owner.path}, which a resume replaces by a copy"
                     remedy = f"Take the view within each step, or restore it in place. {how_to_save(type(owner.value))}"
@@ -268,6 +282,6 @@ def _pickle_if_changed(value: object, array: NDArray[Any]) -> bytes:
     first = np.atleast_1d(array)[(slice(1),) * max(array.ndim, 1)].reshape(1).view(np.uint8)
     first[0] ^= 1
     try:
-        return pickle.dumps(value)
+        return plain_pickle(value)
     finally:
         first[0] ^= 1

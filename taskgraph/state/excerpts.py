@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import sys
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from itertools import compress, count, islice
 from math import gcd, prod
@@ -13,14 +13,17 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.objects import PerType, checksum_of_atoms
 from taskgraph.protocol.paths import differing
-from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, attributes_without_caches, named
+from taskgraph.protocol.verdict import Unseen
+from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
+from taskgraph.state.attributes import ATOMS, attributes_without_caches, builtin_type, named, telling_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.state.kinds import DICT, OBJECT, SCRATCH, is_data, kind_of, size_of_data
+from taskgraph.state.kinds import DICT, OBJECT, REDUCED, SCRATCH, is_data, kind_of, size_of_data
 from taskgraph.state.origin import is_of_library, is_of_program, is_standard
+from taskgraph.state.remedies import packages_of
+from taskgraph.state.walk import STATE
 
 MOST_ELEMENTS = 128
 """About so many elements of an array count, and so many of the last items of a list."""
@@ -38,6 +41,7 @@ SAMPLED = -1
 
 _SEQUENCES = (list, tuple, collections.deque)
 _NUMBERS = frozenset({bool, int, float})
+_LONG_STRING = 1000
 _BFLOAT16 = 2.0**-7
 
 
@@ -58,6 +62,10 @@ class Excerpt(NamedTuple):
         Whether it lies in the memory of a device, such as a GPU.
     digest
         Covers the elements that `numbers` lacks, or is `SAMPLED`. 0: it lacks none, or no digest was asked for.
+    is_internal
+        Whether it lies within an object that says itself how to save it. Such an object may rightly leave it out.
+    has_changed
+        Whether the last step has changed the pickle of a compiled object. Pickles of two processes are not comparable.
     """
 
     form: object
@@ -67,6 +75,8 @@ class Excerpt(NamedTuple):
     is_of_library: bool = False
     is_on_device: bool = False
     digest: int = 0
+    is_internal: bool = False
+    has_changed: bool = False
 
     @property
     def values(self) -> NDArray[np.float64]:
@@ -78,7 +88,34 @@ Excerpts = Mapping[str, Excerpt]
 """Excerpts by path."""
 
 UNREAD = Excerpt("unread")
-"""Stands for an object that may change in a step, but gives no numbers: it is scratch, or writes files of its own."""
+"""Stands for an object that may change in a step, and gives no numbers. It is scratch, or an adapter vouches for it."""
+UNREADABLE = Excerpt("unreadable")
+"""Stands for a saved object that gives no numbers, and for which nobody vouches."""
+COPIED = Excerpt("copied")
+"""Stands for such an object of a compiled class, if a resume replaces it by a copy."""
+
+
+class _Surroundings(NamedTuple):
+    """What the objects around a value say about it: two fields of `Excerpt`, and whether one is registered."""
+
+    is_of_library: bool
+    is_internal: bool = False
+    is_registered: bool = False
+
+
+@PerType
+def has_own_pickle(cls: type) -> bool:
+    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
+    return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
+
+
+@PerType
+def is_foreign_compiled(cls: type) -> bool:
+    """Return whether the objects of a class have compiled memory that may change, and no adapter knows its library."""
+    is_compiled = has_own_pickle(cls) and not is_standard(builtin_type(cls))
+    is_constant = issubclass(cls, ATOMS) or hasattr(cls, "__members__") or hasattr(cls, "__get__")  # enums, functions
+    is_known = packages_of(cls) & {"taskgraph", *libraries.adapted, *libraries.in_place, *libraries.compilers}
+    return is_compiled and not (is_constant or is_known)
 
 
 def stride_of(size: int, most: int) -> int:
@@ -109,27 +146,61 @@ def excerpts_of(
     digests
         Whether arrays and long containers also get a digest, which shows a difference in any single element.
     """
-    todo = collections.deque((path, value, path in of_libraries) for path, value in roots.items())
+    todo = collections.deque((path, value, _Surroundings(path in of_libraries)) for path, value in roots.items())
+    internal = collections.deque[tuple[str, object, _Surroundings]]()  # last, since a variable may lead there too
     found: dict[str, Excerpt] = {}
     seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
     arrays = 0
-    while todo and arrays < MOST_ARRAYS and len(seen) + len(found) < MOST_OBJECTS:
-        path, value, in_library = todo.popleft()
+    while (todo or internal) and arrays < MOST_ARRAYS and len(seen) + len(found) < MOST_OBJECTS:
+        path, value, around = (todo or internal).popleft()
         if not issubclass(type(value), ATOMS):
             if id(value) in seen or id(value) in (but or ()):
                 continue
             seen[id(value)] = value
         with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
-            excerpt, parts = _look_at(value, enters_libraries=but is None)
-            if excerpt is not None:
-                excerpt = excerpt._replace(is_of_library=in_library)
+            cls = type(value)
+            kind = None if issubclass(cls, ATOMS) else kind_of(value)
+            excerpt, parts = _look_at(value, kind, around, enters_libraries=but is None)
+            if excerpt is not None and path not in found:
+                excerpt = excerpt._replace(is_of_library=around.is_of_library, is_internal=around.is_internal)
                 found[path] = excerpt._replace(digest=_digest(value, excerpt)) if digests else excerpt
                 arrays += excerpt.is_array
-            within = in_library if is_standard(type(value)) else not is_of_program(type(value).__module__)
-            todo.extend((path + label, one, within) for label, one in parts if _may_count(one, within))
-    if todo and digests:
+            if not is_standard(cls):
+                is_registered = around.is_registered or adapter_of(cls).is_given
+                around = _Surroundings(not is_of_program(cls.__module__), around.is_internal, is_registered)
+            (internal if around.is_internal else todo).extend(_counting(path, parts, around))
+            if but is None and not (excerpt and excerpt.is_array) and (parts := _internals(value, kind)):
+                internal.extend(_counting(path, parts, around._replace(is_internal=True)))
+    if (todo or internal) and digests:
         found["further values"] = Excerpt("not reached", digest=SAMPLED)
     return found
+
+
+def unseen_among(excerpts: Excerpts) -> Unseen:
+    """Return the saved objects of which some excerpts show nothing."""
+    unread = [path for path, one in excerpts.items() if one.form in (UNREADABLE.form, COPIED.form)]
+    copies = [path for path in unread if excerpts[path].form == COPIED.form]
+    return Unseen().joined(Unseen(unread, copies if len(copies) > 1 else ()))
+
+
+def _counting(path: str, parts: Parts, around: _Surroundings) -> Iterator[tuple[str, object, _Surroundings]]:
+    return ((path + label, one, around) for label, one in parts if _may_count(one, around.is_of_library))
+
+
+def _internals(value: Any, kind: Kind | None) -> Parts:
+    """Return what lies within a table, or an object with its own pickle or with a registration of the program."""
+    cls = type(value)
+    if issubclass(cls, ATOMS) or kind is SCRATCH:
+        return ()
+    if (adapter := adapter_of(cls)).is_given:
+        return named(telling_attributes(value)) if registered_by_program(cls) else ()
+    if adapter.data_parts is not None:
+        return [("(data)", adapter.data_parts(value))]
+    if kind not in (None, REDUCED) or not has_own_pickle(cls):
+        return ()
+    if kind is REDUCED and not (is_standard(builtin_type(cls)) or is_foreign_compiled(cls)):
+        return [(STATE, kind.content(value))]
+    return named(telling_attributes(value))
 
 
 def _may_count(value: Any, in_library: bool) -> bool:
@@ -140,12 +211,14 @@ def _may_count(value: Any, in_library: bool) -> bool:
     return not (is_empty or value is None or type(value) in (bool, str))
 
 
-def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Parts]:
+def _look_at(
+    value: Any, kind: Kind | None, around: _Surroundings, *, enters_libraries: bool
+) -> tuple[Excerpt | None, Parts]:
     """Return the excerpt of an object itself, and the objects that it refers to."""
     cls = type(value)
     if issubclass(cls, ATOMS):
         return _of_atom(value), ()
-    kind, adapter = kind_of(value), adapter_of(cls)
+    adapter = adapter_of(cls)
     is_handle = kind is SCRATCH and adapter.is_given and adapter.reduce is None  # such as a communicator
     if is_handle or is_of_library(value):
         return None, ()
@@ -153,6 +226,8 @@ def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Par
         return UNREAD, ()
     if adapter.is_given:
         state = adapter.named_state(value) if adapter.named_state and enters_libraries else None
+        if registered_by_program(cls) and not any(map(_is_readable, (state or {}).values())):
+            return UNREADABLE, ()
         return None if state else UNREAD, named(state or {})
     if isinstance(value, np.ndarray):
         plain = np.asarray(value)
@@ -160,6 +235,8 @@ def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Par
         return _of_array(plain), fields
     if is_data(value) or hasattr(cls, "__dlpack__"):
         return _of_data(value, kind or Kind()), () if kind is None else kind.parts(value)
+    if kind in (None, REDUCED) and is_foreign_compiled(cls) and not around.is_registered:
+        return COPIED if kind is None else UNREADABLE, ()
     if kind is None:
         return None, ()
     if cls in _SEQUENCES:
@@ -170,13 +247,27 @@ def _look_at(value: Any, *, enters_libraries: bool) -> tuple[Excerpt | None, Par
         return Excerpt(len(value)), islice(kind.parts(value), _MOST_ENTRIES)
     if not (enters_libraries or is_of_program(cls.__module__) or cls.__module__ == "types"):
         return None, ()
-    return None, named(attributes_without_caches(value)) if kind is OBJECT else kind.parts(value)
+    attributes = telling_attributes if around.is_internal else attributes_without_caches
+    return None, named(attributes(value)) if kind is OBJECT else kind.parts(value)
+
+
+def _is_readable(value: object) -> bool:
+    """Return False for a long string, such as a restart file. It may contain times and addresses."""
+    return not isinstance(value, str | bytes) or len(value) < _LONG_STRING
+
+
+def excerpt_of_data(value: Any, most_digested: int) -> Excerpt | None:
+    """Return the excerpt of an array, a tensor or a table, with a digest if it has at most a number of bytes."""
+    is_array = isinstance(value, np.ndarray)
+    excerpt = _of_array(np.asarray(value)) if is_array else _of_data(value, kind_of(value) or Kind())
+    is_digested = size_of_data(value) <= most_digested
+    return excerpt._replace(digest=_digest(value, excerpt)) if excerpt and is_digested else excerpt
 
 
 def _of_atom(value: Any) -> Excerpt | None:
     if isinstance(value, int | float | complex | np.number) and (excerpt := _of_array(np.asarray(value))):
         return excerpt._replace(is_array=False)
-    return Excerpt(checksum(value)) if isinstance(value, str | bytes | None) and len(value or "") < 1000 else None
+    return Excerpt(checksum(value)) if isinstance(value, str | bytes | None) and _is_readable(value) else None
 
 
 def _of_sequence(value: Any) -> tuple[Excerpt, Parts]:
@@ -209,7 +300,9 @@ def _of_data(value: Any, kind: Kind) -> Excerpt | None:
         excerpt = None if some is None else _of_array(some.array, some.element)
         return excerpt and excerpt._replace(is_on_device=True)
     size = size_of_data(value) if is_data(value) else value.nbytes
-    return _of_array(np.asarray(value)) if 0 < size <= _MOST_COPIED else None
+    if size > _MOST_COPIED:
+        return UNREADABLE if adapter_of(type(value)).data_parts is None else None
+    return _of_array(np.asarray(value)) if size else None
 
 
 def _digest(value: Any, excerpt: Excerpt) -> int:

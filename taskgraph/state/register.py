@@ -97,7 +97,7 @@ def register(
 ) -> None:
     """Define how instances of a class and its subclasses are saved and restored.
 
-    taskgraph then neither inspects nor rejects them. Call this before the job starts.
+    taskgraph then saves them only in this way. Call this before the job starts.
 
     Parameters
     ----------

@@ -202,6 +202,9 @@ class LoopState:
         """Return the tensors whose hooks belong to the state."""
         return {path: one for path, one in self._found.items() if one[1].is_tensor}
 
+    def _note_contents(self, contents: Sequence[tuple[str, Any]]) -> None:
+        """Look at the contents that a snapshot has just taken, by path."""
+
     def _take_outside(self) -> SavedOutside:
         """Return what belongs to the state although no variable leads to it."""
         return [], [], settings.take(lambda one: id(one) in self._all_paths())
@@ -304,6 +307,7 @@ class LoopState:
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
         self._look_at_weak((contents, variables, outside, names, hooks))
+        self._note_contents(contents)
         state = with_table(state, self._readable(variables, outside)) if is_readable else state
         return state._replace(shared=in_memory_of(self._shared(), state.large)) if self._sharing else state
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from taskgraph import trace
 from taskgraph.checkpoints.check import CheckRecorder
@@ -17,8 +18,10 @@ from taskgraph.checkpoints.schedule import LIMIT_S
 from taskgraph.config import CheckPlan
 from taskgraph.errors import CheckpointError
 from taskgraph.ids import Epoch
-from taskgraph.protocol.verdict import Facts
+from taskgraph.protocol.verdict import Facts, Unseen
 from taskgraph.rank.exit import flush_files
+from taskgraph.state.digest import checksum
+from taskgraph.state.excerpts import unseen_among
 from taskgraph.state.gaps import GAPS
 from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.engine import Engine
@@ -30,8 +33,19 @@ class CheckedRank:
 
     def __init__(self, plan: CheckPlan, engine: Engine, meetings: Meetings, facts: Callable[[], Facts]) -> None:
         self._plan, self._engine, self._meetings, self._facts = plan, engine, meetings, facts
-        self._recorder = trace.hook = CheckRecorder(plan, 1, meetings.rank)
+        self._recorder = CheckRecorder(plan, 1, meetings.rank)
         self._recorder.is_recording, self._recorder.end = False, self.end
+        self._unseen = Unseen()
+        self._internals: dict[str, int] = {}
+        trace.hook = self._reached
+
+    def _reached(self, point: str, subject: Any) -> None:
+        """Record a loop that has reached a step, with what its samples do not show."""
+        if point == "state" and self._recorder.is_recording:
+            excerpts = subject.excerpts()
+            self._unseen = self._unseen.joined(unseen_among(excerpts))
+            self._internals |= {path: checksum(one) for path, one in excerpts.items() if one.is_internal}
+        self._recorder(point, subject)
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -66,7 +80,10 @@ class CheckedRank:
         _flush()
         flush_files()
         with own_work():
-            self._recorder.write(uses_steps=True, gaps=[str(one) for one in GAPS.values()], facts=self._facts())
+            gaps = [str(one) for one in GAPS.values()]
+            self._recorder.write(
+                uses_steps=True, gaps=gaps, facts=self._facts(), unseen=self._unseen, internals=self._internals
+            )
         with suppress(Exception):  # the first rank that leaves may end the job
             self._meetings.meet("at the end of the check")
         os._exit(0)

@@ -1,12 +1,13 @@
-"""Name the class and module variables that steps change in the libraries whose objects are in the state.
+"""Name the class and module variables that steps change in the libraries that a program uses.
 
 A resume restores the objects of such a library, and leaves its variables as the new process has them. If one of them
 numbers the objects, the ids repeat from then on.
 
 Libraries also change caches, flags and statistics all the time, and a warning about these would be noise. So only what
 accumulates is named, and only if some code reads it: a counter, a generator of random numbers, a number that keeps
-changing, or a list that keeps growing. New keys of a dictionary are taken for a cache. A library with an adapter is not
-searched, because the adapter knows what matters.
+changing, a list that keeps growing, or an array that changes after the first step. New keys of a dictionary are taken
+for a cache. In a library without objects in the state, only arrays count. A library with an adapter is not searched,
+because the adapter knows what matters.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import collections
 import itertools
 import pickle
 import re
+import sys
 import types
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -22,21 +24,23 @@ from typing import Any, NamedTuple
 
 from taskgraph.resume.clocks import is_reading
 from taskgraph.state.adapter import adapter_of, full_name, libraries
+from taskgraph.state.attributes import dict_of
 from taskgraph.state.budget import BUDGET
 from taskgraph.state.cpython.use import access_to, use_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
 from taskgraph.state.origin import imported, is_of_program
 from taskgraph.state.random_state import GENERATOR_TYPES, is_of_process
+from taskgraph.state.readings import readings_of
 from taskgraph.state.remedies import packages_of
-from taskgraph.state.within_libraries.search import Scope, Search, SearchResult
+from taskgraph.state.within_libraries.search import Scope, Search, SearchResult, package_of
 from taskgraph.state.within_libraries.variable import Attribute
 
 MOST_ITEMS = 200
 """Only the first items of a dictionary or a list are watched."""
 
 _CLOCKS = frozenset({"time", "perf_counter", "monotonic", "process_time", "default_timer"})
-_NUMBER, _POSITION, _LENGTH = "number", "position", "length"
+_NUMBER, _POSITION, _LENGTH, _ARRAY = "number", "position", "length", "array"
 
 Codes = Mapping[types.CodeType, Mapping[str, Any]]
 Readings = dict[tuple[object, ...], tuple[str, Any]]
@@ -67,23 +71,31 @@ class LibraryVariables:
         The ids of the objects that are restored in place.
     scratch
         Names that the user has declared as irrelevant.
+
+    Attributes
+    ----------
+    has_seen_steps
+        Whether `changes` has been called since the loop began or resumed.
     """
 
     def __init__(self, program: Codes, saved: Container[int], scratch: Container[str]) -> None:
         self._program, self._saved, self._scratch = program, saved, scratch
         self._classes: set[type] = set()
-        self._waiting: dict[str, set[type]] = {}
+        self._with_objects: set[str] = set()
+        self._waiting: dict[str, set[type]] = {name: set() for name in _packages_named(program) if _is_searched(name)}
         self._watched: dict[str, tuple[SearchResult, Readings]] = {}
         self._num_changes = collections.Counter[str]()
+        self.has_seen_steps = False
 
     def watch(self, classes: set[type]) -> None:
         """Begin to watch the libraries of some classes of the state."""
         for cls in classes - self._classes:
-            for package in () if adapter_of(cls).is_given else packages_of(cls) - libraries.adapted:
-                if not Scope().is_closed(package):
+            for package in () if adapter_of(cls).is_given else packages_of(cls):
+                if _is_searched(package):
+                    self._with_objects.add(package)
                     self._waiting.setdefault(package, set()).add(cls)
         self._classes |= classes
-        for package in sorted(self._waiting):
+        for package in sorted(self._waiting, key=lambda name: (name not in self._with_objects, name)):
             known = _packages.get(package, _Package())
             if not (self._waiting[package] <= known.classes and self._program.keys() <= known.program):
                 if not BUDGET.has_time():
@@ -98,14 +110,21 @@ class LibraryVariables:
 
     def begin_again(self) -> None:
         """Do not count the changes so far."""
+        self.has_seen_steps = False
         self._watched = {path: (one, self._read(one.value)) for path, (one, _) in self._watched.items()}
 
     def changes(self) -> Iterator[Gap]:
         """Yield a gap for each variable that has turned out to be state since the last call."""
+        is_set_up, self.has_seen_steps = self.has_seen_steps, True
         for path, (variable, before) in list(self._watched.items()):
             now = self._read(variable.value)
             self._watched[path] = variable, now
-            if now == before or not (changes := _changes(before, now)):
+            changes = set() if now == before else _changes(before, now)
+            if not is_set_up:  # the first step may fill a table
+                changes.discard(_ARRAY)
+            if package_of(path) not in self._with_objects:
+                changes &= {_ARRAY}
+            if not changes:
                 continue
             self._num_changes[path] += 1
             is_state = self._is_state(variable, changes)
@@ -116,7 +135,7 @@ class LibraryVariables:
 
     def _is_state(self, variable: SearchResult, changes: Collection[str]) -> bool | None:
         """Return whether a variable with some kinds of changes matters to later steps. None: that is not clear yet."""
-        if _POSITION in changes:
+        if _POSITION in changes or _ARRAY in changes:
             return True
         name = re.split(r"[. ]", variable.path)[-1]
         codes = [*_packages[variable.path.partition(".")[0]].codes, *self._program]
@@ -129,7 +148,9 @@ class LibraryVariables:
         return True if is_counter or self._num_changes[variable.path] > 1 else None
 
     def _read(self, variable: object) -> Readings:
-        return dict(self._readings(_value_of(variable), ()))
+        value = _value_of(variable)
+        arrays = readings_of([("", value)], self._saved, only_arrays=True)
+        return dict(self._readings(value, ())) | {(_ARRAY, path): (_ARRAY, one) for path, one in arrays.items()}
 
     def _readings(self, value: Any, keys: tuple[object, ...]) -> Iterator[tuple[tuple[object, ...], tuple[str, Any]]]:
         cls = type(value)
@@ -150,6 +171,23 @@ class LibraryVariables:
             yield keys, (_LENGTH, len(value))
             for at, item in enumerate(list(itertools.islice(value, MOST_ITEMS))):
                 yield from self._readings(item, (at,))
+
+
+def _packages_named(program: Codes) -> set[str]:
+    """Return the imported packages whose modules, classes or functions the code of the program names."""
+    modules: list[object] = []
+    for code, names in program.items():
+        modules += use_of(code).imports
+        for value in (names[name] for name in use_of(code).names & names.keys()):
+            if issubclass(type(value), types.ModuleType):
+                modules.append(dict_of(value).get("__name__"))
+            elif issubclass(type(value), type | types.FunctionType):
+                modules.append(value.__module__)
+    return set(map(package_of, modules)) & sys.modules.keys()
+
+
+def _is_searched(package: str) -> bool:
+    return not (package in libraries.adapted or Scope().is_closed(package) or is_of_program(package))
 
 
 def _value_of(variable: object) -> object:

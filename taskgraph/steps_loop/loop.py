@@ -34,6 +34,7 @@ from taskgraph.snapshots.samples import Sample
 from taskgraph.state import random_state, seeds
 from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
 from taskgraph.state.entries import Entry, is_within_library
+from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
@@ -157,6 +158,9 @@ class Loop:
         marks, place = self._session.marks, self._place
         while True:
             first, checks_step, self._checks_step = count.step, self._checks_step, False
+            if checks_step:
+                with self._spending(None):
+                    self._state.watch_step()
             self._session.member.stride_begins(stride, self._step())
             self._note_progress(first, first + stride.left)
             for item in self._items.stride(items, stride.left):
@@ -195,6 +199,8 @@ class Loop:
     def _end_stride(self) -> bool:
         """Report the end of a stride, and plan the next. Return whether the loops within its step are saved."""
         session = self._session
+        for gap in self._state.first_changes():
+            note_gap(gap)
         session.end_stride(f"in {self._name}", self._stride, self._step(), self._take)
         self._snapshot = session.repeated.to_note()
         self._checks_step = self._snapshot is not None
@@ -524,6 +530,11 @@ class Loop:
                 path: Sample(None if _is_timer(path, entries) else one.digest, text_of(one), one.is_opaque)
                 for path, one in without_addresses(entries).items()
             }
+
+    def excerpts(self) -> Excerpts:
+        """Return some numbers of each value, also from within the objects that are a single sample."""
+        with moved_back(self._state, self._moves):
+            return self._state.excerpts()
 
     def copy(self) -> int:
         """Copy the state, and return its size in bytes."""

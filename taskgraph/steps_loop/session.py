@@ -42,7 +42,7 @@ from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState
 from taskgraph.snapshots.definition import Conclude, JobDefinition, JoinedRanks
 from taskgraph.state import directories, large_state, seeds
-from taskgraph.state.excerpts import Excerpts
+from taskgraph.state.excerpts import Excerpts, unseen_among
 from taskgraph.state.gaps import note_gap
 from taskgraph.steps_loop.checking import CheckedRank
 from taskgraph.steps_loop.engine import Backup, Engine, JobOver
@@ -257,8 +257,9 @@ class Session:
         if self._checked is not None:
             self._checked.begin()
         with self._in_engine():
-            self.verification.resumed(saved.evidence, is_converted=self.other_ranks is not None)
-            return has_worked and self.other_ranks is None and self.repeated.resumed(saved.time, excerpts)
+            restored = excerpts()
+            self.verification.resumed(saved.evidence, unseen_among(restored), is_converted=self.other_ranks is not None)
+            return has_worked and self.other_ranks is None and self.repeated.resumed(saved.time, restored)
 
     def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
         """Call a function when the current step can no longer be undone, unless an earlier run has asked for that."""

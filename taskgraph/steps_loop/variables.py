@@ -18,6 +18,7 @@ import numpy as np
 
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
+from taskgraph.protocol.paths import differing
 from taskgraph.state import holdings
 from taskgraph.state.adapter import libraries, load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of, is_found_by_name
@@ -31,7 +32,7 @@ from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.enclosed import Enclosed
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
-from taskgraph.state.excerpts import Excerpts, excerpts_of
+from taskgraph.state.excerpts import Excerpts, excerpts_of, is_foreign_compiled
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.globals import Globals
 from taskgraph.state.kinds import SCRATCH
@@ -40,12 +41,14 @@ from taskgraph.state.origin import is_of_library, is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
+from taskgraph.state.readings import digests_of_copies
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
 from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
 from taskgraph.steps_loop.id_tables import IdTables
 from taskgraph.steps_loop.left_out import places_kept, without_place
 from taskgraph.steps_loop.library_variables import LibraryVariables
+from taskgraph.steps_loop.omissions import Omissions
 from taskgraph.steps_loop.refusals import Culprit, causes_in, without_way_back
 from taskgraph.steps_loop.writers import adapt_writers
 
@@ -132,6 +135,8 @@ class Variables(LoopState):
         self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
         self._dry_run = DryRun(self._all_paths())
         self._of_libraries = LibraryVariables(self._codes, self._all_paths(), self._scratch)
+        self._omissions = Omissions(self._found, self._all_paths(), self._enclosed.slots)
+        self._copies_before: dict[str, int | None] = {}
 
     # ---- which variables there are ----
 
@@ -263,11 +268,20 @@ class Variables(LoopState):
         entries = self._compared()
         yield from self._dry_run.before_steps(entries)
         yield from views_among(entries)
+        self._omissions.add_copied(entries)
         self._of_libraries.watch({type(value) for value, _ in self._found.values()} | self._pickled)
 
     def _compared(self) -> Collection[Entry]:
         """Return the values that a resume compares with the saved ones."""
         return entries_of(self._slots().values(), self._all_paths(), digests=False).values()
+
+    def _note_contents(self, contents: Sequence[tuple[str, Any]]) -> None:
+        for gap in self._omissions.changes(contents):
+            note_gap(gap)
+
+    def first_changes(self) -> Iterable[Gap]:
+        """Look at libraries once after the first steps, so that even the first snapshot sees new arrays change."""
+        return () if self._of_libraries.has_seen_steps else self._of_libraries.changes()
 
     def unsaved_changes(self, *, has_steps: bool) -> Iterator[Gap]:
         """Yield what the steps so far have changed, and a resume from the state just taken would not bring back."""
@@ -322,7 +336,17 @@ class Variables(LoopState):
             with suppress(UsageError):  # a boundary says so
                 roots[path] = one.kind.borrow(one)[0]
         of_libraries = {*(one.path for one in (*self._nameless, *self._enclosed.cells)), *libraries.globals}
-        return excerpts_of(roots, of_libraries=of_libraries, digests=True)
+        excerpts = excerpts_of(roots, of_libraries=of_libraries, digests=True)
+        before, self._copies_before = self._copies_before, {}
+        changed = differing(before, self._copies(), only_common=True) if before else ()
+        return excerpts | {path: excerpts[path]._replace(has_changed=True) for path in changed if path in excerpts}
+
+    def watch_step(self) -> None:
+        """Let the next `excerpts` show which compiled objects have changed from now on."""
+        self._copies_before = self._copies()
+
+    def _copies(self) -> dict[str, int | None]:
+        return digests_of_copies(self._compared()) if any(map(is_foreign_compiled, self._pickled)) else {}
 
     def names_used(self) -> set[str]:
         """Return the names of the attributes and functions that the code of the program uses."""
@@ -494,6 +518,7 @@ class Variables(LoopState):
             if slot.parent and slot.path in variables:
                 assign(slot.holder, slot.key, variables[slot.path])
         self._of_libraries.begin_again()  # loading a pickle may have made objects that count themselves
+        self._omissions.begin_again()
 
 
 class _LimitedStream(io.BytesIO):

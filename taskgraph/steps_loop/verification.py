@@ -17,7 +17,7 @@ from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.check_line import check_line
-from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeEvidence, ResumeVerdict
+from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeEvidence, ResumeVerdict, Unseen
 from taskgraph.resume.facts import of_command, of_files, of_libraries
 from taskgraph.resume.provenance import Provenance
 from taskgraph.state.audit import files_overwritten
@@ -77,10 +77,10 @@ class Verification:
         """The paths and patterns that may differ in a repeated step."""
         return self._evidence.excused
 
-    def resumed(self, saved: str, *, is_converted: bool) -> None:
+    def resumed(self, saved: str, unseen: Unseen, *, is_converted: bool) -> None:
         """Take over the evidence of a snapshot, as far as it holds under the facts of this launch."""
         _, check = self._meetings.highest(*self._stored_check(self.config))
-        evidence = ResumeEvidence.decode(saved).resumed(self.facts(), CheckResult.decode(check))
+        evidence = ResumeEvidence.decode(saved).resumed(self.facts(), CheckResult.decode(check)).restored(unseen)
         self._update(evidence.converted() if is_converted else evidence)
 
     def agreed(self, agreement: str) -> None:
@@ -99,7 +99,9 @@ class Verification:
         """Return the verdict for the user, or None if the job has not resumed."""
         if self._verdict is None:
             return None
-        if self._verdict.assurance is Assurance.NOT_VERIFIED:
+        if self._verdict == self._evidence.unseen.verdict(self.excused):  # a check would only say the same
+            return f"{self._verdict}. Compare the result with that of a run without a resume"
+        if self._verdict.assurance in (Assurance.NOT_VERIFIED, Assurance.IN_DOUBT):
             return f"{self._verdict}. To verify the program, run: {check_line(self.config)}"
         return str(self._verdict)
 

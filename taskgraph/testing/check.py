@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import math
@@ -21,6 +22,7 @@ from taskgraph.config import CheckPlan
 from taskgraph.errors import TaskgraphError
 from taskgraph.protocol.check_budget import fitting_steps
 from taskgraph.protocol.paths import differing, listed, matches
+from taskgraph.protocol.verdict import Assurance, ResumeVerdict, Unseen
 from taskgraph.snapshots.samples import Sample
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
@@ -62,6 +64,9 @@ class CheckRecord(NamedTuple):
         For such a program: what its verdict depends on.
     own_options, modules
         As in `CheckPlan`, and the top-level modules that the program has imported.
+    unseen, internals
+        The saved objects that cannot be read, and for each rank the last digests of what lies within objects that say
+        themselves how to save them.
     """
 
     has_checkpoint: bool
@@ -76,6 +81,8 @@ class CheckRecord(NamedTuple):
     facts: Mapping[str, str] = {}
     own_options: Mapping[str, str] = {}
     modules: Sequence[str] = ()
+    unseen: Unseen = Unseen()
+    internals: Sequence[Mapping[str, int]] = ()
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
@@ -94,6 +101,8 @@ class CheckRecord(NamedTuple):
             facts={name: value for file in files for name, value in file["facts"].items()},
             own_options=files[0]["own_options"],
             modules=sorted({name for file in files for name in file["modules"]}),
+            unseen=functools.reduce(Unseen.joined, (Unseen(*file["unseen"]) for file in files)),
+            internals=[file["internals"] for file in files],
         )
 
     def timers(self) -> tuple[str, ...]:
@@ -168,6 +177,8 @@ class Findings:
         What differs right after the resume. That does no harm by itself, and may be the cause of the others.
     results
         What a resume changes of what the steps print and write.
+    reservation
+        Why the program is not verified although all saved values agree.
     """
 
     first: CheckRecord
@@ -175,6 +186,15 @@ class Findings:
     unrepeatable: Sequence[Difference] = ()
     at_once: Sequence[Difference] = ()
     results: Sequence[str] = ()
+    reservation: ResumeVerdict | None = None
+
+
+def _reservation(first: CheckRecord, resumed: CheckRecord, ignore: Sequence[str]) -> ResumeVerdict | None:
+    ranks = zip(first.internals, resumed.internals, strict=False)
+    paths = {path: None for pair in ranks for path in differing(*pair, only_common=True) if not matches(path, ignore)}
+    if paths:
+        return ResumeVerdict(Assurance.IN_DOUBT, f"a resume changes {listed(paths)}, which may be state or a cache")
+    return first.unseen.verdict(ignore)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,8 +257,9 @@ class Check:
         found = differences(first, resumed, self.ignore)
         at_once, later = [one for one in found if not one.number], [one for one in found if one.number]
         later += _other_steps(first, resumed)
+        reservation = _reservation(first, resumed, self.ignore)
         if not later and not self._results([first, resumed]):
-            return Findings(first, at_once=at_once)
+            return Findings(first, at_once=at_once, reservation=reservation)
         try:
             runs = [first, resumed, self.record(2)]
             runs += [self.record(3)] if self._results(runs) else []
@@ -248,7 +269,7 @@ class Check:
         random = {(one.task, one.path) for one in differences(resumed, runs[2], self.ignore)}
         lost = [one for one in later if (one.task, one.path) not in random]
         unrepeatable = [one for one in later if (one.task, one.path) in random]
-        return Findings(first, lost, unrepeatable, at_once, self._results(runs))
+        return Findings(first, lost, unrepeatable, at_once, self._results(runs), reservation)
 
     def _with_steps(self, steps: int) -> Check:
         directory = Path(self.plan.directory, "shorter")

@@ -149,6 +149,8 @@ def _verdict_of(found: Findings) -> ResumeVerdict:
         return ResumeVerdict(
             Assurance.NOT_VERIFIED, f"the check has found that {names} can differ even without a resume"
         )
+    if found.reservation is not None:
+        return found.reservation
     if not first.has_evidence():
         return ResumeVerdict(Assurance.NOT_VERIFIED, "the checked steps have changed nothing but counters")
     return ResumeVerdict(Assurance.VERIFIED, f"the program has passed a check of {_extent(first)} after a resume")

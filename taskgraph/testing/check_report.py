@@ -45,7 +45,9 @@ def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
         if first.uses_steps:
             lines = counted(sum(map(len, first.printed)), "printed line")
             yield f"So are {lines} and {counted(len(first.files), 'file')}."
-        if not first.has_evidence():
+        if found.reservation is not None:
+            yield f"But the program is {found.reservation}. If you know that this does no harm, pass {ignore} PATH."
+        elif not first.has_evidence():
             yield "But these steps have changed nothing except counters, so this does not verify the program."
         yield "State that the program first uses in a later step is not checked; raise --steps for that."
 

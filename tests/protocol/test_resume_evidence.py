@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from taskgraph.protocol.check_budget import fitting_steps
 from taskgraph.protocol.paths import differing, listed, matches, outermost
-from taskgraph.protocol.verdict import Assurance, CheckResult, ResumeEvidence, ResumeVerdict
+from taskgraph.protocol.verdict import Assurance, CheckResult, ResumeEvidence, ResumeVerdict, Unseen
 
 NAMES = ["the number of ranks", "/home/me/fit.py", "the version of numpy"]
 FACTS = st.fixed_dictionaries(dict.fromkeys(NAMES, st.sampled_from("12")))
@@ -42,11 +42,28 @@ def test_a_job_is_verified_exactly_if_it_has_current_evidence_and_no_unexplained
     has_agreed = any(step is True for _, _, step in launches[max(changes, default=-1) + 1 :])
     excused = check.ignored if checked is Assurance.VERIFIED else ()
     has_doubt = any(isinstance(step, str) and not matches(step, excused) for _, _, step in launches)
+    has_doubt = has_doubt or checked is Assurance.IN_DOUBT
 
     assurance = after(launches).verdict.assurance
     assert (assurance is Assurance.NOT_PROTECTED) == (checked is Assurance.NOT_PROTECTED)
     has_evidence = checked is Assurance.VERIFIED or (has_agreed and checked is not Assurance.NOT_PROTECTED)
     assert (assurance is Assurance.VERIFIED) == (has_evidence and not has_doubt)
+    assert (assurance is Assurance.IN_DOUBT) == (has_doubt and checked is not Assurance.NOT_PROTECTED)
+
+
+@given(LAUNCHES, FACTS)
+def test_an_unread_object_prevents_verification_in_later_launches_too_unless_a_check_ignores_it(launches, facts):
+    saved = replace(after(launches), doubts=()).restored(Unseen(["solver"])).encode()
+    passed = CheckResult(ResumeVerdict(Assurance.VERIFIED, "by the check"), facts)
+    evidence = ResumeEvidence.decode(saved).resumed(facts, passed).agreed("by a step")
+    assert str(evidence.verdict).startswith("not verified: taskgraph cannot read solver")
+    assert evidence.resumed(facts, replace(passed, ignored=("solver",))).verdict == passed.verdict
+
+
+def test_the_evidence_and_the_failed_check_of_an_earlier_release_keep_their_meaning():
+    assert str(ResumeEvidence.decode('[{}, "by a step", []]').verdict) == "verified: by a step"
+    stored = '{"verdict": [2, "lost"], "facts": {}, "ignored": [], "timers": [], "short_budget_s": null}'
+    assert str(CheckResult.decode(stored).verdict) == "NOT PROTECTED: lost"
 
 
 @given(LAUNCHES)
@@ -64,7 +81,7 @@ def test_a_snapshot_carries_a_bounded_number_of_doubts_and_forgets_none_by_that(
     passed = CheckResult(ResumeVerdict(Assurance.VERIFIED, "by the check"), {}, ("took*",))
     evidence = ResumeEvidence(check=passed).doubted([*(f"took{number}" for number in range(5000)), "u"])
     assert len(evidence.encode()) < 5000
-    assert evidence.verdict.assurance is Assurance.NOT_VERIFIED
+    assert evidence.verdict.assurance is Assurance.IN_DOUBT
 
 
 @given(st.text() | st.sampled_from(["[]", "{}", '{"verdict": [7, ""]}', "null"]))

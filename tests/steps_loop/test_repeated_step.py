@@ -59,7 +59,7 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
         ("total += libc.rand() * comm.rank", r"NOT PROTECTED: .* whatever has changed total on rank 1: "),
         (
             "began = time.time(); comm.Barrier(); total += time.time() - began",
-            r"not verified: a repeated step gave other values to total\. .* taskgraph check -n 2 \S+script.py$",
+            r"not verified, and in doubt: .* other values to total\. .* taskgraph check -n 2 \S+script.py$",
         ),
         (
             "u += 1 + 1e-15 * os.path.exists('once.')",

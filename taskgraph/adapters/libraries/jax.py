@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.adapters import Reduced, declare
+from taskgraph.adapters import Reduced, declare, declare_package
 from taskgraph.adapters.arrays import ArrayContent, Readable, register_arrays, register_devices, selected_device
 from taskgraph.adapters.arrays import device as select_device
 from taskgraph.errors import UsageError
@@ -83,5 +83,6 @@ def _uses_devices() -> bool:
 declare(lambda cls: cls.__name__ == "PjitFunction", caller=True)
 declare(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), reduce_state=_reduce_array)
 declare("jax.Device", reduce=_reduce_device)
+declare_package("jaxlib", compiles=True)
 register_devices("jax", _select)
 register_arrays(uses_devices=_uses_devices)

@@ -102,7 +102,8 @@ class Scope:
 
     def is_array(self, value: object) -> bool:
         """Return whether a value is an array or a tensor."""
-        return package_of(type(value).__module__) in ("numpy", *self.setters) and is_data(value)
+        is_known = self.only is not None or package_of(type(value).__module__) in ("numpy", *self.setters)
+        return is_known and is_data(value)
 
     def is_closed(self, package: str) -> bool:
         """Return whether the search reads no functions of a package, or only its setters."""
@@ -291,7 +292,8 @@ class Search:
             self._add(path, value, reader)
         elif issubclass(cls, _CONTAINERS) or self._scope.is_array(value):
             is_small = cls in (dict, list) and len(value) <= _FEW
-            if reader.module is None or reader.use.changes_items or is_small:
+            is_watched = self._scope.only is not None and is_data(value)  # such as by ``out=``; a look costs little
+            if reader.module is None or reader.use.changes_items or is_small or is_watched:
                 self._add(path, value, reader)
             for one in (value.values() if cls is dict else value) if is_small else ():
                 self._call(one, path, None, reader)

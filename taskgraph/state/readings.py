@@ -1,0 +1,114 @@
+"""Take quick readings of an object's attributes, to tell within one process whether something has changed them.
+
+Unlike excerpts, readings ignore how a class wants to be saved, and call neither a registration nor a ``__getstate__``
+that is written in Python.
+"""
+
+from __future__ import annotations
+
+import collections
+import io
+import pickle
+from collections.abc import Container, Iterable, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+
+from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
+from taskgraph.state.attributes import ATOMS, named, telling_attributes
+from taskgraph.state.digest import checksum
+from taskgraph.state.draws import STREAMS
+from taskgraph.state.entries import Entry
+from taskgraph.state.excerpts import MOST_DIGESTED, excerpt_of_data, is_foreign_compiled
+from taskgraph.state.kind import Parts
+from taskgraph.state.kinds import is_data
+from taskgraph.state.origin import is_standard
+from taskgraph.state.pickling import NO_TASK, StatePickler
+from taskgraph.state.random_state import is_of_process
+from taskgraph.state.views import base_of
+from taskgraph.tasks.framework import size_of_part
+
+_MOST_ITEMS, _MOST_VALUES = 200, 1000
+"""The number of items that are read in one container, and of values in one object. The nearest come first."""
+_MOST_COPIES = 32
+_MOST_READ = 1 << 20
+"""An array of more bytes is only sampled."""
+
+
+class Reading(NamedTuple):
+    """Something that changes with a value, and whether the value is an array or compiled memory."""
+
+    mark: object
+    is_bulk: bool = False
+
+
+def readings_of(parts: Parts, saved: Container[int], *, only_arrays: bool = False) -> dict[str, Reading]:
+    """Return readings of some values and of what they refer to, by path, without the objects whose ids are `saved`."""
+    todo, found, seen = collections.deque(parts), {}, set[int]()
+    for _ in range(_MOST_VALUES):
+        if not todo:
+            break
+        path, value = todo.popleft()
+        if id(value) in seen or id(value) in saved or id(value) in SCRATCH_OBJECTS:
+            continue
+        with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
+            if is_data(value) or hasattr(type(value), "__dlpack__"):
+                if not (isinstance(value, np.ndarray) and id(base_of(value)) in saved):
+                    found[path] = Reading(excerpt_of_data(value, _MOST_READ), is_bulk=True)
+            elif not only_arrays and (reading := _reading_of(value)):
+                found[path] = reading
+            else:
+                seen.add(id(value))
+                todo.extend((path + label, one) for label, one in islice(_parts_of(value), _MOST_ITEMS))
+    return found
+
+
+def _reading_of(value: Any) -> Reading | None:
+    cls = type(value)
+    if issubclass(cls, int | float | complex | np.number):
+        return Reading(checksum(value))
+    if cls in STREAMS and not is_of_process(value):
+        return Reading(checksum(STREAMS[cls].hidden(value)))
+    return Reading(digest_of_saved(value, {}), is_bulk=True) if is_foreign_compiled(cls) else None
+
+
+def _parts_of(value: Any) -> Parts:
+    cls = type(value)
+    if issubclass(cls, dict):
+        return ((f"[{key!r}]" if type(key) in (str, int) else f"[#{hash(key)}]", one) for key, one in dict.items(value))
+    if cls in (list, collections.deque) or issubclass(cls, tuple):
+        return ((f"[{at}]", one) for at, one in enumerate(value))
+    adapter = adapter_of(cls)
+    is_closed = issubclass(cls, ATOMS) or (is_standard(cls) and cls.__module__ != "types")
+    return () if is_closed or not (adapter == Adapter() or adapter.by_attributes) else named(telling_attributes(value))
+
+
+def digest_of_saved(value: object, paths: Mapping[int, str]) -> int | None:
+    """Return a digest of what a snapshot contains of a value, given the paths of the objects restored in place.
+
+    None: the value has no pickle, is very large, or lies on a device.
+    """
+    stream, large = io.BytesIO(), list[Any]()
+    with suppress(Exception):  # pickle raises errors of any type
+        _Digester(stream, paths, NO_TASK, large, is_state=True).dump(value)
+        is_on_host = all(isinstance(part, bytes | np.ndarray) for part in large)
+        if is_on_host and stream.tell() + sum(map(size_of_part, large)) <= MOST_DIGESTED:
+            parts = stream.getvalue(), *large
+            return checksum([xxhash.xxh3_64_intdigest(one) if type(one) is bytes else checksum(one) for one in parts])
+    return None
+
+
+def digests_of_copies(entries: Iterable[Entry]) -> dict[str, int | None]:
+    """Return digests of the nearest compiled objects that a resume replaces by copies, if there are several."""
+    slots = [one.slot for one in entries if one.kind is None and is_foreign_compiled(type(one.slot.value))]
+    return {slot.path: digest_of_saved(slot.value, {}) for slot in slots[:_MOST_COPIES] if len(slots) > 1}
+
+
+class _Digester(StatePickler):
+    """Leaves out the addresses of containers, which ``__getstate__`` makes anew at each call."""
+
+    def _plain(self, value: Any) -> Any:
+        return pickle.dumps(value, protocol=5)
