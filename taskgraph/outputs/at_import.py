@@ -13,7 +13,7 @@ from taskgraph._native.interpreter import exit_argument
 from taskgraph.config import from_environment
 from taskgraph.engine.host.early_failures import leave_failure
 from taskgraph.errors import Interrupted, UsageError
-from taskgraph.launch.lone_rank import hint_for
+from taskgraph.launch.lone_rank import is_misled
 from taskgraph.notices import say
 from taskgraph.outputs.run_twice import why_not_twice
 from taskgraph.outputs.start import ProgramStart
@@ -31,8 +31,6 @@ def _note_early_failure() -> None:
     ending = error or (SystemExit(message) if isinstance(message := exit_argument(), str) else None)
     if ending is None or (attempt is None and not program_start.is_relaunch):
         return
-    if attempt is not None and (hint := hint_for(ending, os.environ)):
-        say(hint)
     with suppress(UsageError):
         load_adapters()
     fault, has_state = fault_of(error), attempt is not None and attempt.has_state
@@ -44,6 +42,9 @@ def _note_early_failure() -> None:
         leave_failure(attempt.supervisor_id, HostFailure(host, why, False, time.time(), is_of_program=True))
     elif error is not None and attempt is not None and (fault is Cause.DEVICE or (fault is None and has_state)):
         failure = HostFailure(host, str(Interrupted(error)), fault is Cause.DEVICE, time.time())
+        leave_failure(attempt.supervisor_id, failure)
+    elif error is not None and attempt is not None and not attempt.number and is_misled(error, os.environ):
+        failure = HostFailure(host, str(Interrupted(error)), False, time.time(), is_of_launcher=True)
         leave_failure(attempt.supervisor_id, failure)
 
 

@@ -82,6 +82,7 @@ class HostFailure(NamedTuple):
     """An exception that may be the fault of its host: that of a device, or any before the loop of a relaunch.
 
     With `is_of_program` it is not: the code before the loop cannot run twice, and `why` says what to change.
+    With `is_of_launcher` the launcher's variables are suspected.
     """
 
     host: Host
@@ -89,6 +90,7 @@ class HostFailure(NamedTuple):
     is_of_device: bool
     time: float = 0.0
     is_of_program: bool = False
+    is_of_launcher: bool = False
 
     def __str__(self) -> str:
         return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} has failed with {self.why}"

@@ -53,14 +53,6 @@ def shows_default(program: Sequence[str], variable: str) -> bool:
     return any(getattr(call.args[0], "value", None) == variable for call in defaults)
 
 
-def shows_mpi(program: Sequence[str], variables: Collection[str]) -> bool:
-    """Return whether the source of a command imports mpi4py, or names one of some variables other than before `in`."""
-    nodes = [node for nodes in source_of(program).values() for node in nodes]
-    tested = {node.left for node in nodes if isinstance(node, ast.Compare)}
-    names = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in tested)
-    return any(name.startswith("mpi4py") for name in _imported(nodes)) or any(name in variables for name in names)
-
-
 def _used_by(program: Sequence[str]) -> set[str]:
     return {name for nodes in source_of(program).values() for name in _taken_from_taskgraph(nodes)}
 

@@ -1,18 +1,15 @@
-"""A single rank of a program without MPI does not see the variables of Open MPI."""
+"""A single rank sees the variables of Open MPI, unless they make it fail."""
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
-from taskgraph.launch.lone_rank import as_lone_rank, hint_for
+from taskgraph.launch.lone_rank import is_misled
 from tests.scripts import run
 
-SOURCE = """\
-import os
-assert "OMPI_COMM_WORLD_SIZE" not in os.environ
-import taskgraph as tg
+IMPORT = "import taskgraph as tg\n"
+MISLED = "import os\nassert 'OMPI_COMM_WORLD_SIZE' not in os.environ\n"
+LOOP = """\
 total = 0
 for step in tg.steps(5):
     total += step
@@ -20,32 +17,33 @@ print(total)
 """
 
 
-def test_it_runs_as_under_plain_python_and_survives_a_kill(tmp_path):
-    (script := tmp_path / "script.py").write_text(SOURCE)
-    done = run(script, ranks=1, faults="kill rank=0 step=3")
+def test_a_misled_rank_is_launched_again_without_them(tmp_path):
+    (script := tmp_path / "script.py").write_text(IMPORT + MISLED + LOOP)
+    done = run(script, ranks=1)
     assert (done.status, done.stdout) == (0, "10\n"), done
+    assert "The next launch hides it" in done.stderr
 
 
-@pytest.mark.parametrize(
-    ("line", "environ", "hides"),
-    [
-        ("", {}, True),
-        ("", {"TG_LONE_RANK": "0"}, False),
-        ("os.environ['OMPI_COMM_WORLD_RANK']", {}, False),
-        ("from mpi4py import MPI", {}, False),
-        ("from mpi4py import MPI", {"TG_LONE_RANK": "1"}, True),
-    ],
-)
-def test_a_program_that_may_need_the_variables_keeps_them(tmp_path, line, environ, hides):
-    (script := tmp_path / "script.py").write_text(SOURCE + line)
-    program = [sys.executable, str(script)]
-    assert (as_lone_rank(program, environ) != program) == hides
+@pytest.mark.soak
+def test_a_failure_before_the_import_of_taskgraph_gets_a_remedy_that_works(tmp_path, monkeypatch):
+    (script := tmp_path / "script.py").write_text(MISLED + IMPORT + LOOP)
+    done = run(script, ranks=1)
+    assert done.status == 1 and "TG_LONE_RANK=1 hides it" in done.stderr, done
+    monkeypatch.setenv("TG_LONE_RANK", "1")
+    done = run(script, ranks=1, faults="kill rank=0 step=3")
+    assert (done.status, done.stdout, "fault injected" in done.stderr) == (0, "10\n", True), done
 
 
-def test_a_failure_of_code_that_names_a_variable_is_explained():
+@pytest.mark.soak
+def test_other_programs_keep_them_and_fail_without_that_advice(tmp_path):
+    (script := tmp_path / "script.py").write_text(IMPORT + "import os\nos.system('echo $OMPI_COMM_WORLD_SIZE')\n1 / 0")
+    done = run(script, ranks=1)
+    assert (done.status, done.stdout, "LONE_RANK" in done.stderr) == (1, "1\n", False), done
+
+
+def test_only_a_single_rank_whose_failing_code_names_the_variable_is_misled():
     with pytest.raises(KeyError) as caught:
         {}["OMPI_COMM_WORLD_SIZE"]
-    assert "TG_LONE_RANK=1 hides" in hint_for(caught.value, {"OMPI_COMM_WORLD_SIZE": "1"})
-    assert "TG_LONE_RANK=0 keeps" in hint_for(caught.value, {"TG_LONE_RANK": "1"})
-    assert not hint_for(caught.value, {"OMPI_COMM_WORLD_SIZE": "2"})
-    assert not hint_for(KeyError(), {"TG_LONE_RANK": "1"})
+    assert is_misled(caught.value, {"OMPI_COMM_WORLD_SIZE": "1"})
+    assert not is_misled(caught.value, {"OMPI_COMM_WORLD_SIZE": "2"})
+    assert not is_misled(KeyError(), {"OMPI_COMM_WORLD_SIZE": "1"})

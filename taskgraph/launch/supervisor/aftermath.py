@@ -12,6 +12,7 @@ from taskgraph.config import from_environment
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.launch.hosts import is_this_machine
+from taskgraph.launch.lone_rank import MAYBE_MISLED, MISLED
 from taskgraph.launch.supervisor.errands import collect_failures, rescue_snapshots
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import Running
@@ -55,6 +56,16 @@ class Aftermath:
         except TaskgraphError as error:
             self._say(f"it is not known on which host the launch has failed: {error}")
             return None
+
+    def suspect_variables(self, running: Running, ended: EndedAttempt) -> None:
+        """Hide the launcher's variables if they have made the only rank fail, or say that they may have."""
+        if ended.reached or ended.interrupted or not self._launch.has_lone_rank or self._launch.hides_variables:
+            return
+        if ended.failure is not None and ended.failure.is_of_launcher:
+            self._launch.is_misled = True
+            self._say(MISLED)
+        elif ended.status == 1 and not running.attempt.latest_job().has_exited_early:  # before it imported taskgraph
+            self._say(MAYBE_MISLED)
 
     def leave_out_broken(self, attempts: Sequence[EndedAttempt], last: Running) -> None:
         """Let the next plans do without the broken hosts of the last one, if others can take their place.

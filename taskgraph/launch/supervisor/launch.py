@@ -14,7 +14,7 @@ from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
-from taskgraph.launch.lone_rank import as_lone_rank
+from taskgraph.launch.lone_rank import without_variables
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
 from taskgraph.launch.torchrun import as_under_torchrun
@@ -24,6 +24,7 @@ from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.system import slurm
 from taskgraph.system.cores import count_cores
 from taskgraph.system.driver_source import shows_default, shows_run, shows_steps
+from taskgraph.system.launcher import LONE_RANK
 from taskgraph.system.mpi_version import built_with
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment
@@ -77,8 +78,9 @@ class Launch:
         The maximum number of relaunches, which torchrun tells its workers.
     min_ranks
         The least number of ranks with which a program that needs devices may go on. None: it needs all.
-    left_out, has_devices
-        What the attempts so far have shown: the hosts to do without, and whether the ranks need a device each.
+    left_out, has_devices, is_misled
+        What the attempts so far have shown: the hosts to do without, whether the ranks need a device each, and whether
+        Open MPI's variables make the only rank fail.
     """
 
     program: Sequence[str]
@@ -94,6 +96,17 @@ class Launch:
     min_ranks: int | None = None
     left_out: set[str] = field(default_factory=set)
     has_devices: bool = False
+    is_misled: bool = False
+
+    @property
+    def has_lone_rank(self) -> bool:
+        """Whether Open MPI's launcher starts a single rank."""
+        return self.first.ranks == 1 and not self.uses_srun and self.launcher.mpi.name == "Open MPI"
+
+    @property
+    def hides_variables(self) -> bool:
+        """Whether that rank runs without the launcher's variables (`taskgraph.launch.lone_rank`)."""
+        return (self.is_misled or self.environ.get(LONE_RANK) == "1") and self.has_lone_rank
 
     # ---- where ----
 
@@ -346,8 +359,7 @@ class Launch:
         if self.is_on_this_machine:
             where = replace(where, slots={})
         options, environ = self._listed.others, {**self.environ_of_ranks, "TASKGRAPH_SUPERVISED": ""}
-        is_alone = self.first.ranks == 1 and not (self.torch or self.uses_srun) and self.launcher.mpi.name == "Open MPI"
-        program = preloading(as_lone_rank(self.program, self.environ) if is_alone else self.program, self.environ)
+        program = preloading(without_variables(self.program) if self.hides_variables else self.program, self.environ)
         if self.torch:
             program = as_under_torchrun(program, plan.ranks_of, options, self.relaunches, self.environ)
         program = errand or program

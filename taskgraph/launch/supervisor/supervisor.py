@@ -169,6 +169,7 @@ class Supervisor:
             )
             ended = replace(self._wait(running, replacement), lost_host=self._has_lost_host(running))
             self._attempts.append(replace(ended, failure=self._aftermath.failure_in(running, ended)))
+            self._aftermath.suspect_variables(running, self._attempts[-1])
             self._retired.append(running)
             if not attempt.latest_job().is_paused:
                 replacement.cancel()
