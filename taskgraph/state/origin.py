@@ -41,7 +41,8 @@ def is_of_program(module: str | None) -> bool:
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     if file and not os.path.isabs(file) and "." in module:  # a library may name a file that does not exist
         return is_of_program(module.rpartition(".")[0])
-    return bool(file) and module[:9] != "taskgraph" and not is_library(file)
+    is_ours = module.startswith("taskgraph") or module == "_cyutility"  # Cython registers it under this name too
+    return bool(file) and not is_ours and not is_library(file)
 
 
 _own_packages: set[str] = set()
