@@ -6,6 +6,7 @@ import os
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from multiprocessing import get_context
 
 import pytest
 
@@ -34,7 +35,7 @@ def play_for_a_while(start: int, step: int, seconds: float) -> list[tuple[int, s
 
 def test_no_schedule_breaks_an_invariant() -> None:
     workers = min(2, os.cpu_count() or 1)
-    with ProcessPoolExecutor(workers) as pool:
+    with ProcessPoolExecutor(workers, get_context("spawn")) as pool:  # earlier tests may have left threads
         parts = [pool.submit(play_for_a_while, start, workers, SECONDS) for start in range(workers)]
         wrong = sorted(seed for part in parts for seed in part.result())
     assert not wrong, story(smallest(schedule(wrong[0][0])))
