@@ -240,6 +240,8 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if last.lost_host and len(attempts) <= min(limit, ATTEMPTS - 1):
         return Relaunch("a host is gone")
     ended_early = not (last.reached or last.hung or last.failure or _is_signal_status(last.status))
+    if ended_early and not (last.status or last.vanished) and _is_unfinished(attempts):
+        return GiveUp(1, _EXITED_BEFORE_JOB)
     if ended_early and not (last.status and any(map(_has_met, attempts))):
         return _ended_by_itself(last)
     if _ranks_ended(last) and not last.failure and not any(map(_has_met, attempts)):
@@ -255,6 +257,18 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if len(attempts) > min(limit, ATTEMPTS - 1):
         return GiveUp(_failure(last), f"{reason}; the job has reached the limit of {len(attempts) - 1} relaunches")
     return Relaunch(reason)
+
+
+_EXITED_BEFORE_JOB = (
+    "the relaunched program has exited before it reached its job, which is not finished. "
+    "If its setup code reads files that steps change, call tg.resuming() first"
+)
+
+
+def _is_unfinished(attempts: Sequence[EndedAttempt]) -> bool:
+    """Return True if the last job that has begun has not ended."""
+    begun = [attempt for attempt in attempts if attempt.boundary is not None]
+    return bool(begun) and begun[-1].ending is None
 
 
 def _for_memory(last: EndedAttempt) -> str:

@@ -97,7 +97,7 @@ def test_a_program_that_ends_by_itself_before_its_job_starts_would_do_so_again(s
     assert isinstance(after([attempt(status=status, reached=False)], 5), verdict)
 
 
-@pytest.mark.parametrize(("status", "verdict"), [(0, Done), (1, Relaunch)])
+@pytest.mark.parametrize(("status", "verdict"), [(0, GiveUp), (1, Relaunch)])
 def test_a_launcher_may_fail_where_an_earlier_one_did_not(status, verdict):
     assert isinstance(after([attempt(boundary=4), attempt(status=status, reached=False)], 5), verdict)
 
@@ -340,3 +340,9 @@ def test_a_decision_that_follows_others_survives_its_way_through_etcd():
     decision = again(each_its_own(7, CommitPoint(0, 7, 7)))
     assert isinstance(decision, Decision)
     assert Decision.decode(decision.encode()) == decision
+
+
+def test_a_relaunch_that_exits_before_its_unfinished_job_is_no_success():
+    killed = EndedAttempt(status=137, reached=True, met=True, boundary=0)
+    outcome = after([killed, EndedAttempt(status=0, reached=False)], 10)
+    assert outcome.status == 1 and "tg.resuming()" in outcome.why
