@@ -81,6 +81,11 @@ class FileTree(NamedTuple):
         """The size of the contents."""
         return sum(len(content or b"") for content in self.changed.values())
 
+    def omitted(self, root: str) -> list[str]:
+        """Return the paths of the changed files whose content is missing, unless they have vanished meanwhile."""
+        paths = (root + name for name, content in self.changed.items() if content is None)
+        return [path for path in paths if os.path.isfile(path)]
+
     def restore(self, source: str, target: str, but: Container[str]) -> Iterator[str]:
         """Write the tree to a path, and yield the files that do not come out as they were.
 

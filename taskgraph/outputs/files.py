@@ -383,7 +383,8 @@ class OutputFiles:
         if recorder is None:
             return self.mark
         with self._unrecorded():
-            self.mark = self.mark._replace(temporaries=self._temporaries.take(is_in_state) if is_in_state else ())
+            temporaries = self._temporaries.take(is_in_state, self._held.mapped) if is_in_state else ()
+            self.mark = self.mark._replace(temporaries=temporaries)
         with recorder.phase(LOOP):
             recorder.settle(but={one.path for one in self._held.descriptors})
         with self._unrecorded(), suppress(OSError):

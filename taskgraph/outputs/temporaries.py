@@ -23,7 +23,9 @@ from typing import Any, NamedTuple
 from taskgraph.outputs import reasons
 from taskgraph.outputs.file_tree import FileTree, Listing, remove, scan
 from taskgraph.outputs.records import is_within
+from taskgraph.outputs.report import listed
 from taskgraph.outputs.written_files import MOST_BYTES
+from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import frame_of_program
 
 _MOST_LINKS = 100
@@ -123,8 +125,8 @@ class Temporaries:
             if one.origin is not None and one.first == {}:
                 one.first = scan(path, self._made)
 
-    def take(self, is_in_state: Callable[[str], bool]) -> tuple[tuple[Any, ...], ...]:
-        """Return them for a snapshot, given whether its variables have a file name."""
+    def take(self, is_in_state: Callable[[str], bool], mapped: Collection[str]) -> tuple[tuple[Any, ...], ...]:
+        """Return them for a snapshot, given whether its variables have a file name. It has `mapped` files as arrays."""
         self._prune()
         found, room = [], MOST_BYTES
         for path, one in list(self._made.items()):
@@ -134,6 +136,9 @@ class Temporaries:
             if one.first is not None and (now := scan(path, self._made)) is not None:
                 tree = FileTree.take(path, one.first, now, room)
                 room -= tree.nbytes
+                _note_unsaved([file for file in tree.omitted(path) if file not in mapped])
+            elif one.first is not None:  # the steps have made too many files
+                _note_unsaved([path])
             if one.is_direct or (tree and (tree.changed or tree.removed)):
                 found.append(SavedTemporary(path, one.name, one.origin, one.is_direct, one.earlier, tree and (*tree,)))
         return tuple(map(tuple, found))
@@ -205,6 +210,7 @@ class Temporaries:
         left = {name: status for name, status in (scan(source) or {}).items() if name in kept} if kept else {}
         tree = tree._replace(listing={**tree.listing, **left}, changed={**tree.changed, **dict.fromkeys(left)})
         differing = dict.fromkeys(tree.restore(source, target, but), reasons.LARGE_TEMPORARY)
+        _note_unsaved(differing)
         return differing | {target + name: reasons.COMMITTED for name in kept}
 
     def _retire(self, one: SavedTemporary, successor: str) -> None:
@@ -224,6 +230,13 @@ class Temporaries:
         while self._links and os.getpid() == self._pid:
             with suppress(OSError):
                 os.unlink(self._links.pop())
+
+
+def _note_unsaved(paths: Collection[str]) -> None:
+    """Let the job count as not protected if a snapshot lacks any paths, since a stop may remove their only copy."""
+    if paths:
+        why = f"too large for a snapshot, so a resume cannot restore {listed(paths)}"
+        note_gap(Gap("temporary data", why, "Put it into the working directory, by passing dir='.' to tempfile"))
 
 
 def _caller_of_tempfile() -> types.FrameType | None:

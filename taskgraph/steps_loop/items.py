@@ -26,6 +26,7 @@ from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_G
 from taskgraph.state.walk import Unkeepable, reach
 
 _END = object()
+SAME_ITEMS = "Give the loop a list, as with sorted(), or draw its items with a seed and from nothing that steps change"
 
 
 class Items:
@@ -154,7 +155,7 @@ class Items:
                 kind.fill(one, generators[path])
         self._start, items = place, iter(self._source)
         if step and (drawn := sum(1 for _ in self.stride(items, step))) < step:
-            raise UsageError(f"the loop was at step {step}, and has only {drawn} items now")
+            raise UsageError(f"the loop was at step {step}, and has only {drawn} items now. {SAME_ITEMS}")
         return items
 
     def _generators(self) -> Iterator[tuple[str, Any, Kind]]:

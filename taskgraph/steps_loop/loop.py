@@ -40,7 +40,7 @@ from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
 from taskgraph.steps_loop.counters import Counter, in_nested_loops
 from taskgraph.steps_loop.id_tables import without_addresses
-from taskgraph.steps_loop.items import Items
+from taskgraph.steps_loop.items import SAME_ITEMS, Items
 from taskgraph.steps_loop.same_items import record_lists, restore_length, restore_lists
 from taskgraph.steps_loop.session import Session
 from taskgraph.steps_loop.variables import Variables
@@ -48,7 +48,6 @@ from taskgraph.steps_loop.working_directory import WorkingDirectory
 from taskgraph.tasks.framework import LARGE_STATE
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
-_SAME_ITEMS = "Give the loop a list, or draw its items with a seed and from nothing that the steps change"
 _SAVED_ITEMS = "the loop in line {line} has other items than in the first run, and continues with the saved ones"
 _MANY, _MUCH = 10, 256 << 20
 """So many runs of one loop get a warning, or two whose copies have so many bytes."""
@@ -347,7 +346,7 @@ class Loop:
         is_same = any(is_same_item(mark.last_item, now) for now in (self._items.last, self._items.last_as_saved))
         if mark.last_item and self._items.last and not is_same:
             why = f"drawn again, and item {mark.step} differs from the first run's"
-            note_gap(Gap(f"the sequence of {subject}", why, _SAME_ITEMS))
+            note_gap(Gap(f"the sequence of {subject}", why, SAME_ITEMS))
 
     def _restore(self, mark: Mark, moves: Sequence[Relocation]) -> Mark:
         """Restore the values. Paths follow the directories in `moves`."""

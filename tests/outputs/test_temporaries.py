@@ -124,7 +124,29 @@ def test_a_large_file_that_has_changed_and_one_of_on_commit_are_kept_and_named(t
     done = run(write(tmp_path, source), ranks=1)
     assert done.stdout == "17 5\n", done
     assert "/growing (they are temporary" in done.stderr and "/committed (tg.on_commit" in done.stderr
-    assert "constant" not in done.stderr
+    assert not any("constant" in line for line in done.stderr.splitlines() if "may differ" in line)
+
+
+LARGE = """
+    import tempfile
+    from pathlib import Path
+    with tempfile.TemporaryDirectory({where}) as scratch:
+        for step in tg.steps(6):
+            Path(scratch, str(step)).write_bytes(bytes(9 << 20))
+            stop_at(4, step)
+        say(len(os.listdir(scratch)))
+"""
+
+
+def test_a_job_whose_temporary_files_exceed_a_snapshot_is_not_protected(tmp_path):
+    first, second = stopped_and_resumed(write(tmp_path / "job", LARGE.format(where="")), env={"TMPDIR": str(tmp_path)})
+    assert "NOT PROTECTED: temporary data is too large" in first.stderr and "dir='.'" in first.stderr, first
+    assert second.stderr.endswith("the result may be wrong\n"), second
+
+
+def test_large_temporary_files_in_the_working_directory_outlast_a_stop(tmp_path):
+    first, second = stopped_and_resumed(write(tmp_path, LARGE.format(where="dir='.'")))
+    assert second.stdout == "6\n" and "NOT PROTECTED" not in first.stderr + second.stderr, second
 
 
 @pytest.mark.soak

@@ -95,6 +95,13 @@ def test_items_without_a_pickle_are_refused_if_some_are_missing(tmp_path):
 
 
 @pytest.mark.soak
+def test_a_lazy_listing_that_has_shrunk_is_refused_with_the_remedy(tmp_path):
+    source = INBOX.format(items="inbox.glob('*')", path="item").replace("stop_at(4, seen[-1])", "stop_at(6, len(seen))")
+    _, second = stopped_and_resumed(write(tmp_path, source.replace("die_once()", "None")), status=1)
+    assert "has only 2 items now. Give the loop a list, as with sorted()" in second.stderr
+
+
+@pytest.mark.soak
 def test_after_an_edit_the_user_chooses_if_the_finished_items_differ(tmp_path):
     script = write(tmp_path, INBOX.format(items="files", path="item"))
     _, second = stopped_and_resumed(script, ("say(seen)", "say(seen)  # edited"), status=1)
