@@ -207,6 +207,7 @@ def control_messages_keep_their_order() -> None:
             line.peer.send(number, 0, values[number], False)
             line.transport.send_control(1, 7, number, np.full(size, number, np.uint8).tobytes())
         line.pump_until(lambda: bool(line.controls))  # a barrier would not move the backlog
+        line.transport.send_control(1, 0, 0, b"last")
     else:
         line.listen(*range(len(sizes)))
         line.epoch.run()
@@ -215,6 +216,8 @@ def control_messages_keep_their_order() -> None:
         print("in order", line.controls == expected)
         assert all((line.values[number] == number).all() for number in range(len(sizes)))
         line.transport.send_control(0, 0, 0, b"done")
+        # A receipt may follow the data in the backlog, and that send only completes when this rank receives it.
+        line.pump_until(lambda: len(line.controls) > len(sizes))
     WORLD.Barrier()
     print("left", line.transport.close())
 
