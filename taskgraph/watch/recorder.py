@@ -252,7 +252,11 @@ class Recorder:
             begun, self._begun = self._begun, None
             details = (*begun.details, ("reached", str(begun.step - position.earlier))) if begun.step else begun.details
             begun = replace(begun, step=position.done, where=position.where, details=details)
-            self._add(replace(begun, at=now, cost_s=max(now - begun.at, 0.0)))
+            begun = replace(begun, at=now, cost_s=max(now - begun.at, 0.0))
+            if position.is_in_loop or position.done or position.earlier:
+                self._add(begun)
+            else:  # the job has ended on the way back to its steps, so there is no recovery to announce
+                journal.add(begun)
         while self._events:
             journal.add(self._events.popleft())
         journal.advance(now, position, sources.ledger)
