@@ -27,10 +27,11 @@ def test_a_kill_in_a_program_without_a_loop_is_no_success(tmp_path):
     rank = "os.environ.get('PMI_RANK') or os.environ['OMPI_COMM_WORLD_RANK']"
     script.write_text(f"import os, taskgraph\nif ({rank}) == '1': os.kill(os.getpid(), 9)\n")
     done = run(script)
+    assert done.status == 137, done
     if b"HYDRA" in subprocess.run(["mpirun", "--version"], capture_output=True, timeout=60).stdout:
-        assert done.status == 9, done  # the launcher of MPICH ends the job itself, and returns the signal
+        assert "relaunches in a row made no progress" in done.stderr, done  # MPICH does not tell us the rank
     else:
-        assert done.status == 137 and "rank 1 was killed" in done.stderr, done
+        assert "rank 1 was killed" in done.stderr, done
 
 
 @pytest.mark.soak
