@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 from taskgraph.outputs import reasons
 from taskgraph.outputs.file_tree import FileTree, Listing, remove, scan
 from taskgraph.outputs.records import is_within
-from taskgraph.outputs.report import listed
 from taskgraph.outputs.written_files import MOST_BYTES
+from taskgraph.protocol.paths import listed
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import frame_of_program
 
