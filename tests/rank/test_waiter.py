@@ -112,19 +112,32 @@ def test_the_first_rank_and_all_but_one_may_die(mpirun, faults):
     assert (done.status, done.stdout) == (0, SUM), done
 
 
+def finish_after_the_next_job(mpirun, job):
+    """Ranks that mpirun kills while they start leave notes in /dev/shm, and it is the next job that removes them."""
+    assert job.wait(30)
+    assert mpirun.run(PROGRAM, ranks=2).stdout == SUM
+    return job.finish()
+
+
 @pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("failure", "status"), [("die()", 137), ("sys.exit(3)", 3)])
+def test_a_failure_before_the_job_is_that_of_mpirun(mpirun, failure, status):
+    job = mpirun.start(PROGRAM, ranks=3, args=["before", f"time.sleep(2); {failure}"])  # the others start meanwhile
+    done = finish_after_the_next_job(mpirun, job)
+    assert done.status == status, done
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("args", "faults", "status"),
     [
-        (["before", "die()"], "", 137),
-        (["before", "sys.exit(3)"], "", 3),
         (["after", "die()"], "", 137),
         (["after", "die()"], "kill rank=2 epoch=3", 137),
         (["after", "sys.exit(3)"], "kill rank=2 epoch=3", 3),
         (["epoch", "1 / 0"], "kill rank=2 epoch=3", 1),
     ],
 )
-def test_a_failure_outside_the_job_or_of_the_program_is_that_of_mpirun(mpirun, args, faults, status):
+def test_a_failure_after_the_job_or_of_the_program_is_that_of_mpirun(mpirun, args, faults, status):
     done = mpirun.run(PROGRAM, ranks=3, args=args, env={"TASKGRAPH_FAULTS": faults})
     assert done.status == status, done
 
@@ -160,6 +173,8 @@ def test_no_rank_outlives_its_waiter_or_its_launcher(mpirun, moment, victim):
     if (victim, moment) == ("launcher", "before"):  # nobody is there to remove the files of the launcher
         assert not [left for left in job.settle(3) if left.startswith("process")]
         job.end()
+    elif moment == "before":
+        assert finish_after_the_next_job(mpirun, job).status
     else:
         assert job.finish().status
 
