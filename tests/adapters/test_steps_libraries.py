@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from tests.scripts import files_in, run, survives, write
+from tests.scripts import files_in, run, stopped_and_resumed, survives, write
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
 
@@ -240,3 +240,18 @@ def test_where_run_refuses_a_communicator_it_names_steps(tmp_path, line):
     done = run(write(tmp_path, source), ranks=None, env={"TMPDIR": str(tmp_path)})
     assert done.status == 1, done
     assert "write `for step in tg.steps(n)` without tg.run" in done.stderr, done
+
+
+@needs("networkx")
+def test_the_first_call_of_an_algorithm_of_networkx_changes_no_state(tmp_path):
+    source = """
+        import networkx as nx
+        graph, history = nx.path_graph(10), []
+        for step in tg.steps(8):
+            graph.add_edge(step, step + 2)
+            history.append((nx.number_connected_components(graph), nx.triangles(graph, step), graph.degree[step]))
+            stop_at(4, step)
+        say(history)
+    """
+    plain = run(write(tmp_path / "plain", source), ranks=None, env={"PLAIN": ""})
+    assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == plain.stdout != ""
