@@ -100,7 +100,8 @@ def test_a_program_with_steps_ends_on_a_death_also_if_its_source_does_not_show_t
 @pytest.mark.soak
 def test_a_task_may_start_a_program_that_uses_mpi(mpirun):
     solver = [sys.executable, "-c", "from mpi4py import MPI; print('ranks', MPI.COMM_WORLD.size)"]
-    code = f"import subprocess; subprocess.run({solver}, check=True, env=os.environ.copy())"
+    no_segment = {"OMPI_MCA_btl": "self"}  # without a launcher, Open MPI leaves its shared memory in /dev/shm
+    code = f"import subprocess; subprocess.run({solver}, check=True, env=os.environ | {no_segment})"
     done = mpirun.run(PROGRAM, ranks=2, args=["epoch", code])
     assert (done.status, sorted(done.stdout.splitlines(True))) == (0, ["ranks 1\n", SUM]), done
 
