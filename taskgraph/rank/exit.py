@@ -226,7 +226,7 @@ class _Exit:
         their next collective.
         """
         launched, mpi, job = detect(os.environ), sys.modules.get("mpi4py.MPI"), self.finished
-        waiter.excuse(0)
+        waiter.expect_status(0)
         is_mpi_running = mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized()
         if launched is None or launched.size == 1 or not is_mpi_running:
             return
@@ -299,14 +299,13 @@ def note_job() -> None:
     if _exit.finished is not None and survives(os.environ) and _exit.finished.communicator.Is_revoked():
         fail_launch(1)
     _exit.has_job, _exit.finished = True, None
-    waiter.excuse(0)
+    waiter.expect_status(0)
 
 
 def note_finished(status: int, communicator: Intracomm, *, is_main: bool) -> None:
     """Note that a job with a main rank has finished. From now on, an error of the program ends all ranks."""
     _exit.finished = _Finished(status, communicator, is_main)
-    if not is_main:  # the launcher would end the main rank, which may still be storing the results
-        waiter.excuse(status)
+    waiter.expect_status(status, is_main=is_main)
 
 
 def when_done_with_job(function: Callable[[float], None]) -> None:

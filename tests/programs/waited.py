@@ -1,6 +1,7 @@
 """A graph of three tasks whose rank 1 runs given code at given moments. Arguments: pairs of a moment and code.
 
 The moments are ``import`` (before that of taskgraph), ``before``, ``epoch`` (the fifth, once) and ``after``.
+Two more pairs set the number of ``jobs``, and the ``status`` with which a job shuts down.
 """
 
 import os
@@ -46,6 +47,8 @@ class Node(tg.Task):
     def give(self, ins, outs):
         if self.epoch == 4:
             at("epoch")
+        if self.epoch == 9 and "status" in CODE:
+            self.ctx.shutdown(int(CODE["status"]))
         outs[0].put(self.x)
 
     def take(self, ins, outs):

@@ -143,6 +143,30 @@ def test_a_failure_after_the_job_or_of_the_program_is_that_of_mpirun(mpirun, arg
     assert done.status == status, done
 
 
+def test_the_status_of_a_job_is_held_back_until_the_other_ranks_have_ended(mpirun):
+    late = "time.sleep(1.5); print('late', flush=True)"
+    done = mpirun.run(
+        PROGRAM, ranks=3, args=["status", 3, "after", late], env={"TASKGRAPH_FAULTS": "kill rank=2 epoch=3"}
+    )
+    assert (done.status, done.stdout) == (3, SUM + "late\n"), done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("after", ["", "sys.exit(0)"], ids=["all exit with it", "one ignores it"])
+@pytest.mark.parametrize("faults", ["", "kill rank=2 epoch=3"], ids=["no loss", "after a loss"])
+def test_mpirun_returns_the_status_of_a_job_without_killing_a_waiter_that_connects(mpirun, faults, after):
+    for _ in range(3):  # the ranks race to their exits
+        done = mpirun.run(PROGRAM, ranks=4, args=["status", 3, "after", after], env={"TASKGRAPH_FAULTS": faults})
+        assert (done.status, done.stdout) == (3, SUM) and "PMIX ERROR" not in done.stderr, done
+
+
+@pytest.mark.soak
+def test_a_rank_that_hangs_after_the_job_does_not_keep_its_status_from_mpirun(mpirun):
+    args = ["status", 3, "after", "signal.pause()"]
+    done = mpirun.run(PROGRAM, ranks=4, args=args, env={"TASKGRAPH_FAULTS": "kill rank=2 epoch=3"})
+    assert done.status == 3, done
+
+
 @pytest.mark.soak
 def test_a_death_that_takes_the_only_snapshots_is_a_failure(mpirun):
     done = mpirun.run(

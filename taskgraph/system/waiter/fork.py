@@ -163,10 +163,13 @@ def leave_finalize_to_waiter() -> None:
     leave_job()
 
 
-def excuse(status: int) -> None:
-    """Tell the waiter to hide an exit with this status from the launcher. This replaces an earlier call."""
-    if _outcome.stage is not None:
-        _outcome.stage[1] = status
+def expect_status(status: int, *, is_main: bool = False) -> None:
+    """Tell the waiter the status of a finished job, which the launcher is to see only from the main rank.
+
+    This replaces an earlier call.
+    """
+    if _outcome.stage is not None and _outcome.obstacle is None:
+        _outcome.stage[1:] = bytes([status, is_main])
 
 
 def _tell(stage: Stage) -> None:
@@ -209,7 +212,7 @@ def _fork(launcher: int, library: str) -> Obstacle | None:
         open(write_end, "wb", buffering=0) as pending,
         _signals_held(),
     ):
-        stage.write(bytes([Stage.OUTSIDE, 0]))
+        stage.write(bytes([Stage.OUTSIDE, 0, False]))
         with warnings.catch_warnings(action="ignore"):  # Python warns of threads; we check for them ourselves
             rank = os.fork()
         if rank:
@@ -227,7 +230,7 @@ def _fork(launcher: int, library: str) -> Obstacle | None:
 
         # Python reseeds `random` in a forked child, which would undo a `random.seed` that came before the import.
         random.setstate(random_state)
-        _outcome.stage, _outcome.launcher = mmap.mmap(stage.fileno(), 2), launcher
+        _outcome.stage, _outcome.launcher = mmap.mmap(stage.fileno(), 3), launcher
     return None
 
 

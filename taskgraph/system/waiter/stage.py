@@ -1,6 +1,6 @@
-"""What a rank tells its waiter: its `Stage`, and an exit status that counts as 0.
+"""What a rank tells its waiter: its `Stage`, the status of its finished job, and whether it is the main rank.
 
-These are two bytes of shared memory. The rank keeps them up to date, because it cannot report anything once it is
+These are three bytes of shared memory. The rank keeps them up to date, because it cannot report anything once it is
 killed, and the waiter reads them only after the rank has ended.
 """
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import time
 from contextlib import closing, suppress
 from typing import NoReturn
 
@@ -22,6 +23,9 @@ from taskgraph.system.waiter.stage import Stage
 _ANSWER_S = 30
 """How long the launcher may take to answer, in seconds. After that the waiter dies, which ends the job."""
 
+_OTHERS_S = 5.0
+"""How long the waiter of the main rank holds back the status of a job for ranks that are still running, in seconds."""
+
 
 def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoReturn:
     """Wait for the rank, and end this process. All signals are blocked, and the launcher's death sends SIGCHLD.
@@ -31,7 +35,7 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     pid, launcher
         The child and the parent of this process.
     stage_file
-        The descriptor of a file with the `Stage` of the rank, and the exit status that counts as 0.
+        The descriptor of a file with what the rank tells its waiter (see `stage.py`).
     library
         The path of the launcher's ``libpmix``.
     """
@@ -39,15 +43,17 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     note_launchers([launcher])
     status, is_job_ended = _wait(pid, launcher)
 
-    told, excused = os.pread(stage_file, 2, 0)
+    told, job_status, is_main = os.pread(stage_file, 3, 0)
     stage = Stage(told)
-    if status and status == excused:  # the main rank reports it; this one may have left MPI_Finalize out
-        status, stage = 0, Stage.WITHOUT_MPI
+    is_left_to_main = job_status != 0 and status in (0, job_status) and not is_main
+    reports_job_status = job_status != 0 and status == job_status and is_main
+    if is_left_to_main:  # the launcher would end the main rank, which may still be storing the results
+        status = 0
     if status or stage is Stage.IN_JOB:
         _kill_orphans()
 
-    has_failed_after_job = stage is Stage.WITHOUT_MPI and status != 0
-    if is_job_ended or stage is Stage.OUTSIDE or has_failed_after_job:
+    has_to_finalize = stage is Stage.WITHOUT_MPI and status == 0
+    if is_job_ended or not (stage is Stage.IN_JOB or has_to_finalize or is_left_to_main or reports_job_status):
         _end_with(status)
 
     # The calls below block inside libpmix, where a Python signal handler would not run. The default action of SIGALRM
@@ -61,15 +67,16 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     # https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/odls/base/odls_base_default_fns.c#L1822
     try:
         with closing(PmixClient(library)) as client:
-            is_lost = stage is Stage.IN_JOB and _report_death(client)
+            if stage is Stage.IN_JOB:
+                status = _report_death(client, status)
+            elif is_left_to_main:
+                client.publish(_key_of(_own_rank()))
+            elif reports_job_status:
+                _wait_for_others(client)
     except (OSError, AttributeError) as error:
         say(f"a rank has ended, and mpirun cannot be told ({error}), so the job ends: start it with --with-ft ulfm")
         _end_with(status or 1)
-
-    if is_lost and status <= 0:  # else the ranks were told to exit with the status of their job
-        how = f"killed by signal {-status} ({signal.strsignal(-status)})" if status else "exited with status 0"
-        say(f"the job is lost: all its ranks have died, the last one: {how}")
-    _end_with(max(status, 1) if is_lost else 0)
+    _end_with(status)
 
 
 def _close_files(but: int) -> None:
@@ -124,14 +131,42 @@ def _kill_orphans() -> None:
                 kill(process)
 
 
-def _report_death(client: PmixClient) -> bool:
-    """Tell all others that the rank has died. Return True if no rank is left."""
+def _report_death(client: PmixClient, status: int) -> int:
+    """Tell all others that the rank has died. Return the status for the launcher, which is 0 unless no rank is left."""
     client.announce_death()
 
     # Publish before looking. In the other order, two waiters could each miss the other's key, and both exit with 0.
-    client.publish(f"taskgraph.dead.{os.environ['OMPI_COMM_WORLD_RANK']}")
-    ranks = range(int(os.environ["OMPI_COMM_WORLD_SIZE"]))
-    return all(client.is_published(f"taskgraph.dead.{rank}") for rank in ranks)
+    client.publish(_key_of(_own_rank()))
+    if not all(client.is_published(_key_of(rank)) for rank in _other_ranks()):
+        return 0
+    if status <= 0:  # else the ranks were told to exit with the status of their job
+        how = f"killed by signal {-status} ({signal.strsignal(-status)})" if status else "exited with status 0"
+        say(f"the job is lost: all its ranks have died, the last one: {how}")
+    return max(status, 1)
+
+
+def _wait_for_others(client: PmixClient) -> None:
+    """Wait until the waiters of all other ranks have connected to their launchers, for at most `_OTHERS_S`."""
+    # Our status makes the launcher kill them. If it kills one in the middle of the handshake, PMIx prints an error, and
+    # mpirun may deadlock instead of returning.
+    # https://github.com/openpmix/openpmix/blob/v5.0.11/src/mca/ptl/base/ptl_base_connection_hdlr.c#L101
+    until = time.monotonic() + _OTHERS_S
+    for rank in _other_ranks():
+        while time.monotonic() < until and not client.is_published(_key_of(rank)):
+            time.sleep(0.01)
+
+
+def _key_of(rank: int) -> str:
+    """Return the key by which a waiter publishes that its rank has ended."""
+    return f"taskgraph.ended.{rank}"
+
+
+def _own_rank() -> int:
+    return int(os.environ["OMPI_COMM_WORLD_RANK"])
+
+
+def _other_ranks() -> list[int]:
+    return [rank for rank in range(int(os.environ["OMPI_COMM_WORLD_SIZE"])) if rank != _own_rank()]
 
 
 def _end_with(status: int) -> NoReturn:
