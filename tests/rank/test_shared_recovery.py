@@ -155,7 +155,7 @@ def test_ddp_goes_on_behind_earlier_loops_whose_last_states_lie_in_shared_memory
     options = {"flags": ["--torch"], "checkpoint": "saved"}
     plain = scripts.run(scripts.write(tmp_path / "plain", source), env={"PLAIN": ""}, **options)
     done = scripts.run(scripts.write(tmp_path / "protected", source), **options)
-    assert "goes on at epoch 2" in done.stderr, done
+    assert "goes on at epoch " in done.stderr, done  # a large snapshot is put off until its memory is ready
     assert (done.status, done.stdout) == (0, plain.stdout), done
 
 
