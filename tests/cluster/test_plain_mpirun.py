@@ -20,6 +20,13 @@ def test_it_survives_the_death_of_one_rank_and_then_of_all_ranks_of_the_first_ho
     assert "ends when one of its ranks dies" not in job.text()
 
 
+def test_mpirun_returns_the_status_of_the_job_after_the_waiters_of_all_hosts_have_connected(submit):
+    program = [sys.executable, str(RING.with_name("waited.py")), "status", "3"]
+    job = submit(["sh", "-c", 'for _ in 1 2 3; do "$@"; echo "returned $?"; done', "sh", *MPIRUN, *program], *THREE)
+    assert job.finish() == "COMPLETED" and job.text().count("returned 3\n") == 3, job.text()
+    assert "PMIX ERROR" not in job.text()
+
+
 def test_it_fails_if_all_ranks_die(lab, submit):
     job = submit(PLAIN, *THREE)
     job.wait_for_line(r"^epoch 20$")
