@@ -74,7 +74,8 @@ class Watching:
     def _gaps(self, worker: Worker) -> tuple[str, ...]:
         """Return why the job is not protected, as far as this rank knows."""
         recorder = self._recorder
-        return (() if recorder is None else recorder.record.gaps) + worker.why_unprotected
+        recorded = () if recorder is None else recorder.record.gaps  # of all ranks, but as old as their last samples
+        return *recorded, *worker.why_unprotected, *getattr(self._definition.watched, "gaps", list)()
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
         if self._sources.config.watch and self._recording == self._sources.site.rank:

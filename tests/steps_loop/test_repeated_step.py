@@ -47,7 +47,8 @@ def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
 
 def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
     done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
-    at_once, last = verdicts(done)
+    at_once, summary, last = verdicts(done)
+    assert "1 failure survived" in summary and "The result may be wrong" in summary
     assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave other values to weights. ")
     assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
 
