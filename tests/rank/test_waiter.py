@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -123,7 +124,13 @@ def finish_after_the_next_job(mpirun, job):
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("failure", "status"), [("die()", 137), ("sys.exit(3)", 3)])
 def test_a_failure_before_the_job_is_that_of_mpirun(mpirun, failure, status):
-    job = mpirun.start(PROGRAM, ranks=3, args=["before", f"time.sleep(2); {failure}"])  # the others start meanwhile
+    on_request = f"signal.signal(signal.SIGUSR2, lambda *_: {failure}); hang()"
+    job = mpirun.start(PROGRAM, ranks=3, args=["before", on_request])
+    job.wait_for_line("hangs")
+    deadline = time.monotonic() + 30
+    while sum("/starting." in name for name in job.shared()) < 2:
+        assert not job.wait(0.05) and time.monotonic() < deadline, job.stderr
+    os.kill(job.ranks()[1], signal.SIGUSR2)
     done = finish_after_the_next_job(mpirun, job)
     assert done.status == status, done
 

@@ -56,17 +56,11 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     if is_job_ended or not (stage is Stage.IN_JOB or has_to_finalize or is_left_to_main or reports_job_status):
         _end_with(status)
 
-    # The calls below block inside libpmix, where a Python signal handler would not run. The default action of SIGALRM
-    # kills this process wherever it is.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(_ANSWER_S)
-
     # We connect even if there is no death to report. PRRTE treats a process that has initialized PMIx and exits with 0
     # without finalizing it as a failure, and ends the job. Closing our connection finalizes in the rank's place.
     # https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/odls/base/odls_base_default_fns.c#L1822
     try:
-        with closing(PmixClient(library)) as client:
+        with closing(_connect(library)) as client:
             if stage is Stage.IN_JOB:
                 status = _report_death(client, status)
             elif is_left_to_main:
@@ -129,6 +123,16 @@ def _kill_orphans() -> None:
             is_in_our_group = os.getpgid(process.pid) == waiter
             if is_in_our_group and process.pid != waiter:
                 kill(process)
+
+
+def _connect(library: str) -> PmixClient:
+    """Connect to the launcher. This process dies if it still runs after `_ANSWER_S`."""
+    # All calls block inside libpmix, where a Python signal handler would not run. The default action of SIGALRM
+    # kills this process wherever it is.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(_ANSWER_S)
+    return PmixClient(library)
 
 
 def _report_death(client: PmixClient, status: int) -> int:
