@@ -167,6 +167,34 @@ def test_mpirun_returns_the_status_of_a_job_without_killing_a_waiter_that_connec
         assert (done.status, done.stdout) == (3, SUM) and "PMIX ERROR" not in done.stderr, done
 
 
+MAIN_WITHOUT_WAITER = """
+import os, signal, sys, time
+if os.environ["OMPI_COMM_WORLD_RANK"] == "0":
+    signal.alarm(100)
+import taskgraph as tg
+from mpi4py import MPI
+
+class Stops(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: ctx.shutdown(3))
+
+job = tg.Job("stops", 2)
+job.set_task_builder(lambda task_id: Stops())
+status = job.start()
+MPI.Finalize()
+if job.is_main:
+    time.sleep(3)  # stands for storing large results
+    print("stored")
+sys.exit(status)
+"""
+
+
+@pytest.mark.soak
+def test_a_main_rank_without_a_waiter_stores_its_results_after_the_others_have_exited(mpirun):
+    done = mpirun.run(MAIN_WITHOUT_WAITER, ranks=2)
+    assert (done.status, done.stdout) == (3, "stored\n") and WARNING in done.stderr, done
+
+
 @pytest.mark.soak
 def test_a_rank_that_hangs_after_the_job_does_not_keep_its_status_from_mpirun(mpirun):
     args = ["status", 3, "after", "signal.pause()"]

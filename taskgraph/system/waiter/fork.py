@@ -168,7 +168,8 @@ def expect_status(status: int, *, is_main: bool = False) -> None:
 
     This replaces an earlier call.
     """
-    if _outcome.stage is not None and _outcome.obstacle is None:
+    waits_in_vain = is_main and _outcome.obstacle is not None  # a rank without a waiter never publishes its end
+    if _outcome.stage is not None and not waits_in_vain:
         _outcome.stage[1:] = bytes([status, is_main])
 
 
