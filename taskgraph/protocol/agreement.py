@@ -20,9 +20,10 @@ from typing import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoints import few
+from taskgraph.protocol.contacts import group_place
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Dispute, RankAction, Send, Topic
-from taskgraph.protocol.tree import tree_place
+from taskgraph.protocol.tree import next_hop
 
 
 class Variant(NamedTuple):
@@ -76,7 +77,7 @@ class _Comparison:
         self.id, self._decision = replicated, decision
         self.key = str(replicated), zlib.crc32(repr(replicated.group).encode())
         self.first_tasks = {decision.layout.primary(task): task for task in reversed(replicated.group)}
-        self.place = tree_place(tuple(sorted(self.first_tasks)), rank)
+        self.place = group_place(decision, rank, replicated)
         self._variants: list[Variant] = []
         self._reports = 0
 
@@ -114,7 +115,7 @@ class ReplicaAgreement:
     """The comparisons of one rank in one generation, given the objects of the tasks that it runs."""
 
     def __init__(self, decision: Decision, rank: Rank, objects: Iterable[ReplicatedId] = ()) -> None:
-        self._rank = rank
+        self._rank, self._live = rank, decision.live
         comparisons = (_Comparison(replicated, decision, rank) for replicated in objects)
         self._comparisons = {one.key: one for one in comparisons if len(one.first_tasks) > 1}
         self.reported: Epoch = -1
@@ -123,12 +124,14 @@ class ReplicaAgreement:
         return bool(self._comparisons)
 
     def announce(self) -> list[RankAction]:
-        """Tell the neighbors which objects they must have. A rank that lacks one would leave the others waiting."""
+        """Tell the neighbors which objects they must have. A rank that lacks one would leave the others waiting.
+
+        Such a rank does not know the group and does not listen to it, so these messages follow the commit tree.
+        """
         return [
-            one.send(rank, Topic.REPLICATES, one.first_tasks[rank])
+            one.send(next_hop(self._live, self._rank, rank), Topic.REPLICATES, rank, one.first_tasks[rank])
             for one in self._comparisons.values()
-            for rank in (one.place.parent, *one.place.children)
-            if rank is not None
+            for rank in one.place.neighbors
         ]
 
     def awaited(self, boundary: Epoch) -> list[ReplicatedId]:
@@ -144,10 +147,16 @@ class ReplicaAgreement:
     def receive(self, topic: Topic, data: bytes) -> list[RankAction]:
         """Handle a message of a neighbor. Raises UsageError if this rank lacks its object."""
         (name, number), *content = json.loads(data)
+        comparison = self._comparisons.get((name, number))
         if topic is Topic.REPLICATES:
-            if (name, number) not in self._comparisons:
-                raise not_replicated(content[0], name)
+            destination, task = content
+            if destination != self._rank:
+                return [Send(next_hop(self._live, self._rank, destination), topic, data)]
+            if comparison is None:
+                raise not_replicated(task, name)
+            return []
+        if comparison is None:  # the digests have overtaken the announcement, which will raise the error
             return []
         if topic is Topic.AGREED:
-            return self._comparisons[name, number].agree(content[0])
-        return self._comparisons[name, number].report(content[0], map(Variant._make, content[1]))
+            return comparison.agree(content[0])
+        return comparison.report(content[0], map(Variant._make, content[1]))

@@ -23,6 +23,7 @@ from taskgraph.ids import Epoch, Host, Rank, ReplicatedId, TaskId
 from taskgraph.protocol import replication
 from taskgraph.protocol.agreement import ReplicaAgreement
 from taskgraph.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
+from taskgraph.protocol.contacts import group_contacts, layout_contacts
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History
@@ -155,6 +156,8 @@ class Member:
         The newest generation that this rank has adopted; -1 if none.
     boundary
         The newest boundary that this rank has reached at the end of a stride.
+    contacts
+        The ranks that the worker must listen to, after `adopt` and after `restored` (`taskgraph.protocol.contacts`).
     """
 
     def __init__(
@@ -170,6 +173,7 @@ class Member:
         self.generation = -1
         self.boundary: Epoch = -1
         self.decision: Decision | None = None
+        self.contacts: set[Rank] = set()
 
     @property
     def has_backups(self) -> bool:
@@ -281,11 +285,12 @@ class Member:
 
         # A rank that was declared dead may be alive and cut off from etcd. Unless it is told over MPI, it waits forever
         # for a decision. `Purge` frees the snapshots of abandoned histories, whose slots the new generation needs.
-        fenced = replication.to_fence(decision) if self._tree.is_root else ()
+        fenced = replication.to_fence(decision, self._rank, self.contacts)
+        self.contacts = layout_contacts(decision, self._rank)
         return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
 
     def restored(
-        self, committed_called: Mapping[TaskId, Epoch], replicated: Iterable[ReplicatedId] = ()
+        self, committed_called: Mapping[TaskId, Epoch], replicated: Collection[ReplicatedId] = ()
     ) -> RankActions:
         """Continue after `Restore`.
 
@@ -302,6 +307,7 @@ class Member:
                 task, committed_called.get(task, self.decision.committed_called), self._progress.safe
             )
         self._agreement = ReplicaAgreement(self.decision, self._rank, replicated)
+        self.contacts |= group_contacts(self.decision, self._rank, replicated)
         actions = self._agreement.announce() + self._replicate(self._snapshots.restored())
 
         # A task that was rebuilt has no snapshot of this boundary yet. In that case `snapshot_taken` sends the report.

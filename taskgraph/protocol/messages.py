@@ -76,7 +76,7 @@ class Topic(IntEnum):
     DESCRIPTIONS = 23
     """To a backup: what a checkpoint says of some tasks beyond their snapshots (`checkpoints.descriptions`)."""
     REPLICATES = 30
-    """To a neighbor among the ranks with a replicated object: it must have that too (`agreement`)."""
+    """Along the commit tree to a neighbor among the ranks with a replicated object: it must have that (`agreement`)."""
     DIGESTS = 31
     """To the parent among these: the digests of the replicas of a subtree."""
     AGREED = 32

@@ -74,12 +74,13 @@ def ends_with(decision: Decision, epochs: int | None, no_end: int) -> int:
     return decision.exit_status
 
 
-def to_fence(decision: Decision) -> tuple[Rank, ...]:
-    """Return the ranks to which the root sends `Topic.FENCED`: this generation does not include them.
+def to_fence(decision: Decision, rank: Rank, contacts: Collection[Rank]) -> tuple[Rank, ...]:
+    """Return the ranks to which a rank sends `Topic.FENCED`, given its contacts in its previous generation.
 
-    Such a rank may be alive, cut off from etcd, and waiting for a decision.
+    A rank that this generation does not include may be alive, cut off from etcd, and waiting for a decision. It is sure
+    to hear only its former contacts. They may all be gone, so the root tries too: they may have shared a channel.
     """
-    return decision.gone
+    return tuple(gone for gone in decision.gone if gone in contacts or rank == decision.live[0])
 
 
 class Sending(NamedTuple):

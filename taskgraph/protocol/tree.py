@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -29,12 +30,27 @@ def subtree(live: Sequence[Rank], rank: Rank) -> list[Rank]:
     return [live[index] for index in indices]
 
 
+def next_hop(live: Sequence[Rank], rank: Rank, destination: Rank) -> Rank:
+    """Return the neighbor of a rank that lies on the path to another rank, in the tree over the live ranks."""
+    own, index = bisect_left(live, rank), bisect_left(live, destination)
+    while index > own:
+        if parent(index) == own:
+            return live[index]
+        index = parent(index)
+    return live[parent(own)]
+
+
 @dataclass(frozen=True, slots=True)
 class TreePlace:
     """The neighbors of a rank in the tree."""
 
     parent: Rank | None
     children: tuple[Rank, ...]
+
+    @property
+    def neighbors(self) -> tuple[Rank, ...]:
+        """The parent, if there is one, and the children."""
+        return self.children if self.parent is None else (self.parent, *self.children)
 
 
 def tree_place(live: Sequence[Rank], rank: Rank) -> TreePlace:

@@ -58,7 +58,8 @@ class Checks:
         self._ending: Ending | None = None
         self._left_ok = False
         self._over_in: set[int] = set()
-        self._begun_by_root: set[int] = set()
+        self._left_behind: set[tuple[int, int]] = set()  # a rank, and a contact that has gone on without it
+        self._former_contacts: dict[int, set[int]] = {}
         self._despaired: set[int] = set()
         self._wrote: dict[tuple[int, int, int], int] = {}
         self._known: dict[int, Name] = {}
@@ -251,12 +252,12 @@ class Checks:
             self.bad("a rank adopts an unknown decision", str(decision.generation))
         if rank.number not in decision.host_of:
             self.bad("a rank adopts a generation that does not list it", str(rank.number))
+        self._former_contacts[rank.number] = rank.member.contacts - decision.host_of.keys()
 
     def restored(self, rank: Rank, boundary: int) -> None:
         """Check the state with which a rank starts a generation."""
         generation = rank.member.generation
-        if rank.number == self.decisions[generation].live[0]:
-            self._begun_by_root.add(generation)
+        self._left_behind.update((other, rank.number) for other in self._former_contacts[rank.number])
         for task, value in rank.state.items():
             known = self._restored[generation].setdefault(task, value)
             if known != value and boundary > 0:
@@ -402,8 +403,8 @@ class Checks:
         """Check a rank that gives up because etcd is unreachable."""
         self._world.stats["gave up"] += 1
         self._despaired.add(rank.number)
-        for generation in self._begun_by_root:
-            if generation > rank.member.generation and rank.number not in self.decisions[generation].host_of:
+        for source in rank.listens_to:
+            if (rank.number, source) in self._left_behind:
                 self.bad("a rank that is cut off does not learn that its generation is over", str(rank.number))
 
     def left(self, rank: Rank) -> None:

@@ -97,9 +97,6 @@ class Graphs:
     def fingerprint(self) -> int:
         return hash(tuple(self._before.items())) % 2**64
 
-    def peer(self, rank: int) -> None:
-        pass
-
     def send_control(self, peer: int, topic: Topic, epoch: int, data: bytes) -> None:
         self._world.main.send(self._rank, peer, "compose", (topic, epoch, data))
 

@@ -31,6 +31,8 @@ from tests.simulator.strides import Stride, TaskError
 if TYPE_CHECKING:
     from tests.simulator.world import World
 
+FENCE_DELAY = 5.0
+
 
 class Message(NamedTuple):
     """A message on its way between two ranks."""
@@ -117,6 +119,7 @@ class MainThreads:
         if self._world.schedule.mismatch_at >= 0:
             rank.graphs = rank.graphs or Graphs(world, rank)
             rank.graphs.adopt(decision)
+        self._listen(rank, rank.member.contacts)
         early, rank.stash = rank.stash, []
         rank.inbox.extendleft(reversed(early))
         world.checkpoints.adopted(rank, decision)
@@ -153,7 +156,13 @@ class MainThreads:
         _DO[type(action)](self, rank, action)
 
     def _send_order(self, rank: Rank, action: messages.Send) -> None:
-        self.send(rank, action.to, "control", (action.topic, action.data))
+        body = action.topic, action.data
+        if action.topic is Topic.FENCED and rank.number != rank.member.decision.live[0]:
+            # These notices draw no random delay, so that their number does not change the course of a schedule.
+            notice = Message(rank.number, rank.member.generation, "control", body)
+            self._world.after(FENCE_DELAY, self._arrive, self._world.ranks[action.to], notice)
+        else:
+            self.send(rank, action.to, "control", body)
 
     def _purge(self, rank: Rank, action: messages.Purge) -> None:
         self._world.pieces.purge(rank.host, action.history)
@@ -182,6 +191,7 @@ class MainThreads:
 
         def done(rank: Rank) -> None:
             rank.actions.extend(rank.member.restored(committed_called, self._replicas.of(rank)))
+            self._listen(rank, rank.member.contacts)
             world.happens(Moment.RESTORED, rank)
 
         self.later(rank, world.delay(0.3), done)
@@ -326,6 +336,10 @@ class MainThreads:
     def send(self, rank: Rank, to: int, kind: str, body: Any, *, generation: int | None = None) -> None:
         """Send a message with a random delay. Messages between two ranks stay in order."""
         world = self._world
+        if kind == "value":  # values flow both ways, and both ranks open a receive when they compose the epoch
+            self._listen(rank, {to})
+        elif to not in rank.member.contacts and body != (Topic.FENCED, b""):
+            world.checks.bad("a message goes to a rank that may not listen", f"from {rank.number} to {to}: {body}")
         rendezvous = kind == "value" and world.rng.random() < 0.5
         pair = (rank.number, to)
         scale = 8.0 if rendezvous and world.rng.random() < world.schedule.late else 0.4
@@ -336,6 +350,11 @@ class MainThreads:
             at - world.now, self._arrive, world.ranks[to], Message(rank.number, sent_in, kind, body, rendezvous)
         )
 
+    def _listen(self, rank: Rank, sources: set[int]) -> None:
+        rank.listens_to |= sources
+        rank.inbox.extendleft(message for message in reversed(rank.unheard) if message.source in sources)
+        rank.unheard = [message for message in rank.unheard if message.source not in sources]
+
     def _arrive(self, rank: Rank, message: Message) -> None:
         if not rank.runs:
             return
@@ -344,6 +363,9 @@ class MainThreads:
 
     def _handle(self, rank: Rank, message: Message) -> None:
         member = rank.member
+        if message.kind != "value" and message.source not in rank.listens_to:
+            rank.unheard.append(message)
+            return
         if message.kind == "control" and message.body[0] is Topic.FENCED:
             self._world.log("rank %d learns that its generation is over, and leaves", rank.number)
             rank.left = 0

@@ -14,6 +14,7 @@ from typing import Any
 
 from taskgraph.protocol import (
     agreement,
+    contacts,
     ending,
     etcd_keys,
     failover,
@@ -125,11 +126,11 @@ MUTATIONS = {
     "must_be_current": Mutation(
         "an error of an old generation is dropped",
         {etcd_keys.must_be_current: lambda rank, generation: ()},
-        2820,
+        1962,
     ),
     "fate": Mutation(
         "a rank that is cut off learns that its generation is over",
-        {messages.fate: _no_fence, replication.to_fence: lambda decision: ()},
+        {messages.fate: _no_fence, replication.to_fence: lambda decision, rank, contacts: ()},
         75,
     ),
     "first_is_held": Mutation(
@@ -210,6 +211,11 @@ MUTATIONS = {
     "may_move": Mutation("nothing moves where the job ends", {moves.may_move: lambda exit_status: True}, 164),
     "may_save": Mutation(
         "replicas agree before their snapshot", {agreement.may_save: lambda boundary, agreed: True}, 283
+    ),
+    "group_contacts": Mutation(
+        "a rank listens to the ranks with which it compares replicas",
+        {contacts.group_contacts: lambda decision, rank, objects: set()},
+        285,
     ),
     "has_pieces": Mutation(
         "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9

@@ -83,6 +83,9 @@ class Rank:
     actions: deque[Any] = field(default_factory=deque)
     inbox: deque[Any] = field(default_factory=deque)
     stash: list[Any] = field(default_factory=list)
+    listens_to: set[int] = field(default_factory=set)
+    unheard: list[Any] = field(default_factory=list)
+    """The messages of other ranks than these. MPI keeps them until a receive is opened, which may be never."""
     epoch: int = -1
     sent: bool = False
     values: dict[tuple[int, int, int], Any] = field(default_factory=dict)

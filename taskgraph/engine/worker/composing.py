@@ -149,17 +149,7 @@ class Composing:
         self._composed = self._changed = self._reported = self._mismatched = -1
         if self._transport is not None:
             self._transport.on_idle = None  # it would tell of a graph of the previous generation
-            for rank in self._correspondents(decision):
-                self._transport.peer(rank)
         self.way = Routes(self._rank, decision.layout, self._transport).to
-
-    def _correspondents(self, decision: Decision) -> set[Rank]:
-        """Return the ranks that send to this one outside of channels: its neighbors in the tree, and replicas."""
-        others = {rank for rank in (self._parent, *self._children) if rank is not None}
-        for replicas in decision.layout.replicas:
-            if self._rank in replicas:
-                others.update(replicas)
-        return others - {self._rank}
 
     def compose(self, epoch: Epoch) -> bool:
         """Let every task compose the epoch, and connect what changed. Return True if no task composed anything.

@@ -53,7 +53,7 @@ class LongStrides:
         """Enter a generation."""
         place = tree_place(decision.live, self._rank)
         self._decision, self._has_asked = decision, False
-        self._neighbors = [rank for rank in (place.parent, *place.children) if rank is not None]
+        self._neighbors = place.neighbors
 
     def begin(self, epoch: Epoch) -> None:
         """Begin a stride."""

@@ -389,6 +389,7 @@ class Worker:
         # Faster ranks have already sent messages of this generation. They are delivered last, when all their recipients
         # have adopted it, and those for the member wait in the queue until the restore is done.
         actions = self._member.adopt(decision, history, self._snapshots.held())
+        self._listen()
         if self._transport is not None:
             self._transport.deliver_early()
 
@@ -399,6 +400,12 @@ class Worker:
                     actions = self._inbox.next()
                 elif not self._inbox.release_copies():
                     self._epochs.wait()
+
+    def _listen(self) -> None:
+        """Open a receive for each contact of this rank."""
+        if self._transport is not None:
+            for rank in self._member.contacts:
+                self._transport.peer(rank)
 
     def _execute(self, actions: RankActions) -> RankActions:
         """Execute actions. Return the actions that follow from the last of them."""
@@ -464,7 +471,9 @@ class Worker:
         self._control.resumed(self._decision)
         if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)
-        return self._member.restored(committed_called, self._replicas.replicated.in_use)
+        actions = self._member.restored(committed_called, self._replicas.replicated.in_use)
+        self._listen()
+        return actions
 
     def _dispute(self, action: do.Dispute) -> None:
         if action.is_repeated:
