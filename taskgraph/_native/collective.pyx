@@ -163,7 +163,7 @@ cdef class CollectiveIn(InboundChannel):
     cdef object own, shared         # what `get` has returned in this epoch, in a tuple since it may be None itself
 
     def get(self, copy=True):
-        """Return the result of this epoch. With ``copy=False`` it is read-only, and shared with other tasks."""
+        """Return the result of this epoch. With ``copy=False`` its arrays are read-only, and shared among tasks."""
         cdef Result result = InboundChannel.get(self)
         cdef Hold hold
         if result is None:      # the first epochs of a collective with a delay
@@ -175,7 +175,7 @@ cdef class CollectiveIn(InboundChannel):
 
         if not copy and self.own is None:
             if self.shared is None:
-                self.shared = (read_only(result.value),)
+                self.shared = (read_only(result.value, self.epoch.codec),)
                 result.hold = SHARED    # this task goes on reading the original, so not even the last reader may own it
             return self.shared[0]
 

@@ -10,7 +10,7 @@ cdef bint is_mapping(object value)
 cdef bint is_sequence(object value)
 cdef object like(object container, list leaves)
 cdef object kept(object value, EpochRunner runner, bint copy)
-cdef object read_only(object value)
+cpdef object read_only(object value, object codec)
 cdef object with_candidates(object value)
 
 cdef class Combiner:

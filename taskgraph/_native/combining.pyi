@@ -5,6 +5,8 @@ from taskgraph.tasks.codec import Codec
 
 __pyx_capi__: dict[str, object]
 
+def read_only(value: object, codec: Codec) -> object: ...
+
 @disjoint_base
 class Combiner:
     @property

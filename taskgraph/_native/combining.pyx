@@ -33,6 +33,10 @@ cdef bint is_number(object value):
     return type(value) is float or type(value) is int or type(value) is float64
 
 
+cdef bint is_tensor(object value):
+    return hasattr(type(value), "__dlpack__") and not isinstance(value, ndarray)
+
+
 cdef bint is_mapping(object value):
     return type(value) is dict or type(value) is OrderedDict
 
@@ -69,16 +73,23 @@ cdef object kept(object value, EpochRunner runner, bint copy):
     return value.view()     # of its own: pickle would make one array of two leaves, which a sum then changes twice
 
 
-cdef object read_only(object value):
-    """Return the same value, with read-only views in place of its arrays."""
-    if type(value) is ndarray:
+cpdef object read_only(object value, object codec):
+    """Return a value through which a task cannot change the original.
+
+    Arrays become read-only views. Other objects cannot be locked and are copied, except for tensors: these are what
+    ``get(copy=False)`` is most needed for.
+    """
+    if type(value) is ndarray and not value.dtype.hasobject:
         value = value.view()
         cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
-    elif is_sequence(value):
-        return like(value, [read_only(leaf) for leaf in value])
-    elif is_mapping(value):
-        return like(value, [read_only(leaf) for leaf in value.values()])
-    return value
+        return value
+    if is_sequence(value):
+        return like(value, [read_only(leaf, codec) for leaf in value])
+    if is_mapping(value):
+        return like(value, [read_only(leaf, codec) for leaf in value.values()])
+    if value is None or is_number(value) or isinstance(value, np.number) or is_tensor(value):
+        return value
+    return codec.copy(value)
 
 
 cdef object with_candidates(object value):

@@ -138,3 +138,23 @@ def test_other_values_get_an_error_that_names_the_collective(values, op):
 def test_dicts_with_a_default_are_summed_by_key_and_keep_negative_sums(kind, ranks):
     total = reduced([kind({"a": -1}), kind({"a": -2, "b": -1}), kind({"a": 5})], ranks=ranks)
     assert (type(total), dict(total)) == (type(kind()), {"a": 2, "b": -1})
+
+
+@pytest.mark.parametrize("form", [scipy.sparse.csr_array, np.ma.array, lambda array: array.astype(object)])
+def test_a_result_that_cannot_be_locked_is_not_shared(form):
+    means = []
+
+    def average(ins, outs):
+        mean = ins[0].get(copy=False)["matrix"]
+        mean /= 4
+        means.append(mean.sum())
+
+    class Part(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            total = ctx.allreduce("total")
+            ctx.compose(lambda ins, outs: outs[0].put({"matrix": form(np.eye(8))}), outs=total)
+            ctx.compose(average, ins=total)
+
+    job = tg.Job("mean", 4, epochs=1)
+    job.set_task_builder(lambda task_id: Part())
+    assert (job.start(), means) == (0, [8] * 4)
