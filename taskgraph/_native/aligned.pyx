@@ -88,3 +88,12 @@ cdef object handlers = (
 def align_arrays(with_zeros):
     """From now on give aligned memory to all new arrays of this thread. 0, 1, 2: none, large ones, all have zeros."""
     PyDataMem_SetHandler(handlers[with_zeros])
+
+
+def call_with_zeros(function, *arguments):
+    """Call a function, during which all new arrays of this thread begin with zeros, even those from `np.empty`."""
+    previous = PyDataMem_SetHandler(handlers[2])
+    try:
+        return function(*arguments)
+    finally:
+        PyDataMem_SetHandler(previous)

@@ -7,17 +7,19 @@ from collections.abc import Callable, Mapping
 from taskgraph.protocol.paths import differing
 
 LINKAGES = "its linkages"
-"""The key of the linkages. Checkpoints without it have sampled digests."""
+"""The key of the linkages."""
+VERSION_KEY = "the version of its digests"
+"""Checkpoints without this key have version 1, or 0 if they lack the linkages too."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
 
 
 class TaskBeginning(dict[str, int]):
-    """The complete digests of a task. Until the task changes, `sampled` returns those that older checkpoints have."""
+    """The digests of a task. Until the task changes, `in_version` returns those that older checkpoints have."""
 
-    def __init__(self, digests: Mapping[str, int], sampled: Callable[[], Mapping[str, int]]) -> None:
+    def __init__(self, digests: Mapping[str, int], in_version: Callable[[int], Mapping[str, int]]) -> None:
         super().__init__(digests)
-        self.sampled = sampled
+        self.in_version = in_version
 
 
 def without_files(began: Mapping[str, int]) -> dict[str, int]:
@@ -27,8 +29,9 @@ def without_files(began: Mapping[str, int]) -> dict[str, int]:
 
 def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> list[str]:
     """Return the names of what differs between a new task and the beginning that a checkpoint has saved."""
-    if LINKAGES not in saved and isinstance(own, TaskBeginning):
-        own = own.sampled()
+    version = saved.get(VERSION_KEY, 1 if LINKAGES in saved else 0)
+    if isinstance(own, TaskBeginning) and version < own[VERSION_KEY]:
+        own = own.in_version(version)
     names = [key if key == LINKAGES else f"self.{key}" for key in differing(without_files(saved), without_files(own))]
     files = [key for key in differing(saved, own, only_common=True) if key.startswith(FILE)]
     return names + files if names else []

@@ -22,6 +22,7 @@ from taskgraph.graph.replay.player import Player
 from taskgraph.notices import notice, say
 from taskgraph.rank.error_ending import describe_error, users_traceback
 from taskgraph.rank.threads.limit import thread_limit
+from taskgraph.state.own_device import uses_devices
 
 _PROFILE_LINES = 25
 
@@ -106,6 +107,11 @@ class _Replaying:
             if self.profiles:
                 pstats.Stats(profile).sort_stats("cumulative").print_stats(_PROFILE_LINES)
             say(*player.report())
+        if failure is not None and index.uses_devices and not uses_devices():
+            say(
+                "the job ran this task on a GPU, and this process uses none. A replay puts recorded tensors back on "
+                "their device, since a CPU would compute other bits: run it on a machine with the same kind of GPU"
+            )
         if failure is not None and self.debugs:
             pdb.post_mortem(failure.__traceback__)
         return int(player is None or failure is not None or player.difference is not None)

@@ -1,4 +1,4 @@
-"""Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and print the findings.
+"""Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and log the findings.
 
 Each rank looks at its own tasks, and waits for no other. A *scan* finds the changed attributes of one task, which are
 then watched until their first use. All tasks take turns, as often as the time allows. What the tasks share is compared
@@ -17,9 +17,10 @@ from contextlib import contextmanager
 
 import numpy as np
 
+from taskgraph._native.aligned import call_with_zeros
 from taskgraph.errors import UsageError
 from taskgraph.graph.beginning import beginning_of
-from taskgraph.graph.carried import CarriedValues, Doubt, LossCause
+from taskgraph.graph.carried import CarriedValues, LossCause, Question
 from taskgraph.graph.driver import DriverVariables, changed_by_init
 from taskgraph.graph.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.imports import around_imports
@@ -31,7 +32,6 @@ from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.shared_values import SharedValues
 from taskgraph.graph.task_digests import Digests, TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.notices import say
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.definition import Board, JobDefinition
 from taskgraph.snapshots.replica import Replica
@@ -103,6 +103,7 @@ class GraphAudit:
         self._turns = deque[CarriedValues]()
         self._with_news: set[TaskId] = set()
         self._said: set[object] = set()
+        self._asked: set[object] = set()
         self._findings: list[Gap] = []
         self.reasons: tuple[str, ...] = ()
         self._is_broken = self._is_watching = self._has_begun = False
@@ -118,7 +119,7 @@ class GraphAudit:
             with self._harmless():
                 generators = self._shared_generators()
         with versions_read() as files:
-            replica = make()
+            replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
             self._digest(replica, files)
@@ -226,7 +227,7 @@ class GraphAudit:
         if config.checkpoint is not None or config.supervised is not None:
             replica.began = beginning_of(self._definition, replica.framework, replica.task, files, cache)
         if self._inits is not None:
-            self._inits.built(replica.id, digests_of(replica, complete=True).of_unprotected(cache), files)
+            self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
 
     def _shared_generators(self) -> SharedGenerators:
         load_adapters()
@@ -237,17 +238,17 @@ class GraphAudit:
 
         A draw alone proves nothing: `init` may have seeded the generator first, or protect what it has drawn.
         """
-        own = digests_of(replica, complete=True)
+        own = digests_of(replica, of_init=True)
         first, of_driver = own.of_all(), self._driver.digests()
         with generators.preserved():
-            second = self._digests_of_copy(replica) or first
+            second = call_with_zeros(self._digests_of_copy, replica) or first
         own_changes = [f"self.{name} of task {replica.id}" for name in differing(first, own.of_all())]
         if changes := self._driver.changed_since(of_driver) or own_changes:
             gap = changed_by_init(changes, "because it draws random numbers")
             if own_changes:
                 self._note(gap.subject, gap)
             else:  # it may be a mere counter, or a list of the tasks
-                say(str(gap))
+                log.warning("%s", gap)
         return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
 
     def _digests_of_copy(self, replica: Replica) -> dict[str, Digests]:
@@ -267,7 +268,9 @@ class GraphAudit:
         state = framework.close_init().values()
         arrays = [value for value in state if isinstance(value, np.ndarray)]
         objects = roots_of(framework.take_objects())
-        return TaskDigests(task, arrays, objects, replicated_of(framework), complete=True).of_all()
+        return TaskDigests(
+            task, arrays, objects, replicated_of(framework), complete=True, marks_internals=True
+        ).of_all()
 
     def _adopt(self, primaries: Sequence[Replica]) -> set[TaskId]:
         """Scan the tasks that have survived, and take note of the others. Return the latter."""
@@ -408,21 +411,22 @@ class GraphAudit:
 
     # ---- findings ----
 
-    def _note(self, key: object, finding: Gap | Doubt) -> None:
-        if key not in self._said and len(self._said) < MAX_FINDINGS:
-            self._said.add(key)
-            if isinstance(finding, Doubt):
-                say(str(finding))
-            else:
+    def _note(self, key: object, finding: Gap | Question) -> None:
+        said = self._said if isinstance(finding, Gap) else self._asked  # questions must not crowd out an alarm
+        if key not in said and len(said) < MAX_FINDINGS:
+            said.add(key)
+            if isinstance(finding, Gap):
                 self._findings.append(finding)
+            else:
+                log.warning("%s", finding)
 
     def _report(self) -> None:
         findings, self._findings = self._findings, []
         if findings and self._definition.config.strict:
             raise UsageError(f"NOT PROTECTED, and the job is strict: {findings[0]}")
-        if findings:
-            self.reasons += tuple(f"{gap.subject} is {gap.why}" for gap in findings)
-            say(*(f"NOT PROTECTED: {gap}" for gap in findings))
+        for gap in findings:
+            self.reasons += (f"{gap.subject} is {gap.why}",)
+            log.warning("NOT PROTECTED: %s", gap)
 
     @contextmanager
     def _harmless(self) -> Iterator[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -11,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.checkpoints.beginning import FILE, LINKAGES, TaskBeginning
+from taskgraph._native.aligned import call_with_zeros
+from taskgraph.checkpoints.beginning import FILE, LINKAGES, VERSION_KEY, TaskBeginning
 from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Config
 from taskgraph.graph.attribute_watch import attributes_of_task
@@ -20,18 +22,19 @@ from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.ids import TaskId
-from taskgraph.notices import say
 from taskgraph.snapshots.definition import Conclude, JobDefinition
 from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.attributes import lasting_attributes
-from taskgraph.state.contents import Cache
+from taskgraph.state.contents import VERSION, Cache
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import size_of_data
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context
 from taskgraph.tasks.task import Task
+
+log = logging.getLogger(__name__)
 
 _LINKED_EPOCHS = 3
 """The neighbors in this many epochs stand for a linkage."""
@@ -46,10 +49,16 @@ def beginning_of(
         with suppress(Exception):  # the epoch that uses the linkage reports its error
             for epoch in range(_LINKED_EPOCHS):
                 neighbors.append((name, list(map(int, linkage(task_id, definition.config.num_tasks, epoch)))))
-    found = _by_attribute(task, TaskDigests(task, (), (), replicated, complete=True).of_all(cache))
-    found |= {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
-    found |= {LINKAGES: checksum(neighbors)} | {FILE + path: version for path, version in files.items()}
-    return TaskBeginning(found, partial(_sampled_beginning, task))
+    others = {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
+    others |= {LINKAGES: checksum(neighbors)} | {FILE + path: version for path, version in files.items()}
+
+    def in_version(version: int, cache: Cache | None = None) -> dict[str, int]:
+        if version == 0:
+            return _sampled_beginning(task)
+        digests = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all(cache)
+        return _by_attribute(task, digests) | others | ({VERSION_KEY: version} if version > 1 else {})
+
+    return TaskBeginning(in_version(VERSION, cache), in_version)
 
 
 def choose_checkpoints(
@@ -74,9 +83,9 @@ def choose_checkpoints(
                 return beginning_of(definition, framework, task, {}, {})
         return {}
 
-    config = number.choose(beginning_of_copy, share, conclude)
+    config = number.choose(partial(call_with_zeros, beginning_of_copy), share, conclude)
     if before and (changed := driver.changed_since(before)):
-        say(str(changed_by_init(changed, "to find the job's checkpoints")))
+        log.warning("%s", changed_by_init(changed, "to find the job's checkpoints"))
     return config
 
 
@@ -85,7 +94,7 @@ def _by_attribute(task: Task, digests: Mapping[str, Digests]) -> dict[str, int]:
     return {"__class__": checksum(type(task).__qualname__)} | attributes
 
 
-# ---- the digests in checkpoints of the first release, whose rules and limits must not change ----
+# ---- the digests of version 0, whose rules and limits must not change ----
 
 
 def _sampled_beginning(task: Task) -> dict[str, int]:

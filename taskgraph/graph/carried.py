@@ -24,7 +24,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.paths import differing, is_within
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.attributes import ATOMS
-from taskgraph.state.contents import Cache
+from taskgraph.state.contents import INTERNAL, Cache, are_internal
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.entries import is_our_module
@@ -63,6 +63,39 @@ class Doubt(NamedTuple):
         )
 
 
+class InternalDifference(NamedTuple):
+    """An attribute that differs between two runs of `init`, but only within an object of a library."""
+
+    name: str
+    task: TaskId
+    why: str
+
+    def __str__(self) -> str:
+        return (
+            f"does init always build the same self.{self.name} for task {self.task}? It is {self.why}. The difference "
+            "lies inside a library's object, and may be only padding or an address. If it is built from the same data "
+            f"and seeds each time, write tg.scratch(self.{self.name}); otherwise protect it"
+        )
+
+
+class InternalChange(NamedTuple):
+    """An attribute in which epochs have changed only what looks like a library's cache or statistics."""
+
+    name: str
+    task: TaskId
+
+    def __str__(self) -> str:
+        return (
+            f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? A library has "
+            "changed it internally, perhaps only in a cache or a counter. If epochs only query it, write "
+            f"tg.scratch(self.{self.name}); otherwise protect it"
+        )
+
+
+Question = Doubt | InternalDifference | InternalChange
+"""A finding that may be harmless. It does not make the job ``NOT PROTECTED``."""
+
+
 class CarriedValues:
     """Looks at one task. Created before the first epoch that this rank runs of it.
 
@@ -90,20 +123,21 @@ class CarriedValues:
         # What these functions name, they may compute anew from the protected state.
         self._ignored = _names_in((self._task.became_primary, *(saved.load for saved in self._saved)), type(self._task))
         self._differences: dict[str, tuple[set[str], LossCause]] = {}
+        self._caches: dict[tuple[str, str], int] = {}
         self._unchanged_at: dict[str, Epoch] = {}
         self._unused: dict[str, tuple[Epoch, list[str]]] = {}
         self._ever_unused: set[str] = set()
         self._stale: dict[str, set[str]] = {}
         self._read: set[str] = set()
-        self._doubted: set[str] = set()
+        self._questions: dict[str, Question] = {}
         self._seen_loads: set[_Load] = set()
         self._written_before: dict[_Load, set[str]] = {}
         self._watch: AttributeWatch | None = None
 
     def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
         """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
-        known, cause = self._differences.get(name, (set(), cause))
-        self._differences[name] = known | paths, cause
+        known, earlier_cause = self._differences.get(name, (set(), cause))
+        self._differences[name] = known | paths, cause if are_internal(known) else earlier_cause
 
     def unused(self) -> Unused:
         """Return the changes that have outlasted an epoch without a use. Call it at least an epoch after `watch`.
@@ -125,7 +159,8 @@ class CarriedValues:
         self._boundary = boundary
         self._stale = {name: paths for name in {*changed, *self._differences} if (paths := self._lost_paths(name))}
         if self._stale:
-            self._read |= self._stale.keys() & read_after_epochs(self._task)
+            for name in self._stale.keys() & read_after_epochs(self._task):
+                self._note_read(name, self._stale[name])
             self._seen_loads.clear()
             self._watch = AttributeWatch(self._task, self._stale, self._on_access)
         if self._stale or self._unused:
@@ -137,10 +172,11 @@ class CarriedValues:
             self._watch.close()
             self._watch = None
 
-    def findings(self) -> Iterator[tuple[str, Gap | Doubt]]:
+    def findings(self) -> Iterator[tuple[str, Gap | Question]]:
         """Between two epochs: yield each attribute that was read in a state which a failure would destroy."""
-        certain, read = self._read, self._read | self._doubted
-        self._read, self._doubted = set(), set()
+        certain, questions = self._read, self._questions
+        self._read, self._questions = set(), {}
+        read = certain | questions.keys()
         if read and self._saved:
             self.stop_watching()
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
@@ -156,10 +192,27 @@ class CarriedValues:
                 self._ignored.add(name)
                 yield name, gap
             else:
-                yield name, Doubt(name, self._id)
+                yield name, questions[name]
 
     def _changed_paths(self, name: str) -> set[str]:
-        return set(differing(self._first.get(name, {}), self._at_boundary[name]) if name in self._at_boundary else ())
+        """Return the paths within an attribute that epochs have changed.
+
+        A library's private attribute that has appeared, and has kept its value since, is probably a cache.
+        """
+        if name not in self._at_boundary:
+            return set()
+        first, now = self._first.get(name, {}), self._at_boundary[name]
+        changed = set(differing(first, now))
+        if any(path in first or "._" not in path for path in changed if not path.endswith(INTERNAL)):
+            return changed
+        appeared = [path for path in self.digests.private_paths(name) if path not in first] if changed else []
+        cached = {
+            path
+            for path in changed & now.keys()
+            if any(is_within(path, outer) for outer in appeared)
+            and self._caches.setdefault((name, path), now[path]) == now[path]
+        }
+        return (changed - cached) | {path + INTERNAL for path in cached}
 
     def _lost_paths(self, name: str) -> set[str]:
         """Return the paths within an attribute that would have other values after a failure."""
@@ -199,17 +252,32 @@ class CarriedValues:
                 return
         used = {path for path in self._stale[name] if is_within(path, "".join(labels))}
         if use.is_doubtful:  # a later read of the same values still decides
-            self._doubted.update([name] if used else [])
+            if used:
+                self._note_read(name, used, is_certain=False)
             return
         self._stale[name] -= used
         if used and not use.overwrites:
             # The epoch may have overwritten it under another name, such as that of a view.
-            overwritten = differing(at_boundary, self.digests.of_attribute(name))
-            written = self._written_before.setdefault(load, set())
-            written.update(used.intersection(overwritten))  # a later epoch may write the same values again
+            overwritten = set(differing(at_boundary, self.digests.of_attribute(name)))
+            written = self._written_before.setdefault(load, set())  # a later epoch may write the same values again
+            written.update(path for path in used if path.removesuffix(INTERNAL) in overwritten)
             if used - written:
-                self._read.add(name)
+                self._note_read(name, used - written)
+            if name in self._read:
                 self._stale[name] = set()
+
+    def _note_read(self, name: str, paths: set[str], *, is_certain: bool = True) -> None:
+        """Note that code reads, or may read, paths within an attribute that a failure would change."""
+        if are_internal(paths):
+            different, cause = self._differences.get(name, (set(), CARRIED))
+            if cause is not CARRIED and paths & different:
+                self._questions.setdefault(name, InternalDifference(name, self._id, cause.why))
+            else:
+                self._questions.setdefault(name, InternalChange(name, self._id))
+        elif is_certain:
+            self._read.add(name)
+        else:
+            self._questions[name] = Doubt(name, self._id)
 
     def _is_saved(self, name: str) -> bool:
         """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
@@ -242,7 +310,7 @@ class CarriedValues:
                 f"does not matter, write tg.scratch(self.{name})"
             )
             return Gap(subject, why, remedy)
-        if cause is not CARRIED and not self._changed_paths(name):
+        if cause is not CARRIED and are_internal(self._changed_paths(name)):
             return Gap(subject, *cause)
         why = CARRIED.why
         is_array = type(value) is np.ndarray

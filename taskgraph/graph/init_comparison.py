@@ -17,12 +17,13 @@ from taskgraph.graph.task_digests import Digests
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.definition import Board
+from taskgraph.state.contents import INTERNAL
 from taskgraph.state.digest import checksum
 
 TASKS_PER_NOTE = 32
 _RETRIES = 3
 MAX_PATHS = 100
-"""An attribute with more values is compared as a whole."""
+"""An attribute with more values is compared in two halves: the internals of libraries, and the rest."""
 
 
 class AttributeDifference(NamedTuple):
@@ -112,7 +113,10 @@ class InitComparison:
         cause = _cause(differing(own.files, other.files, only_common=True))
         for name, digests in self._digests[task].items():
             if paths := differing(own.digests[name], other.digests.get(name, {})):
-                yield AttributeDifference(task, name, set(digests if len(digests) > MAX_PATHS else paths), cause)
+                if len(digests) > MAX_PATHS:
+                    halves = set(map(_half_of, paths))
+                    paths = [path for path in digests if _half_of(path) in halves] or paths
+                yield AttributeDifference(task, name, set(paths), cause)
         for name, (unchanged_at, changed) in other.unused.items():
             if unchanged_at < boundary:  # otherwise the repeated epochs change it again
                 yield AttributeDifference(task, name, set(changed), CARRIED)
@@ -128,7 +132,16 @@ def _decoded(answers: Iterable[bytes], tasks: Collection[TaskId]) -> list[tuple[
 
 
 def _short(digests: Digests) -> Digests:
-    return digests if len(digests) <= MAX_PATHS else {"": checksum(sorted(digests.items()))}
+    if len(digests) <= MAX_PATHS:
+        return digests
+    halves = defaultdict(list)
+    for path, digest in sorted(digests.items()):
+        halves[_half_of(path)].append((path, digest))
+    return {half: checksum(found) for half, found in halves.items()}
+
+
+def _half_of(path: str) -> str:
+    return INTERNAL if path.endswith(INTERNAL) else ""
 
 
 def _cause(changed_files: Collection[str]) -> LossCause:
@@ -138,6 +151,6 @@ def _cause(changed_files: Collection[str]) -> LossCause:
         return LossCause(f"{why}, and {listed(changed_files)} changed in between", remedy)
     remedy = (
         "After a failure the task would have other values. Let init depend on framework.task_id, and not on the clock, "
-        "the process, the order of a set or data that changes; or protect the value"
+        "the process, the order of a set, an np.empty of the driver or data that changes; or protect the value"
     )
     return LossCause(why, remedy)

@@ -273,7 +273,7 @@ class _GraphDefinition(JobDefinition):
         return own_device.uses_devices()
 
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
-        return ReplicatedObject(replicated, build, self.config)
+        return ReplicatedObject(replicated, build, self.config, DriverVariables(self._variables, self.build).objects())
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         state: dict[str, NDArray[Any] | Saved | SavedObjects] = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
@@ -15,9 +15,11 @@ from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.protocol.paths import differing
+from taskgraph.snapshots.replicas import copy_of_part
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.entries import assign
 from taskgraph.state.gaps import Gap
+from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.state.snapshot import SavedState
 from taskgraph.state.walk import Unkeepable
@@ -41,6 +43,11 @@ class _Replaceable(ObjectState):
 class ReplicatedObject(ReplicatedState):
     """The replica of one process.
 
+    Parameters
+    ----------
+    of_driver
+        The ids of the objects that the driver refers to.
+
     Attributes
     ----------
     built
@@ -52,7 +59,9 @@ class ReplicatedObject(ReplicatedState):
         The object cannot be saved.
     """
 
-    def __init__(self, replicated: ReplicatedId, build: Callable[[], object], config: Config) -> None:
+    def __init__(
+        self, replicated: ReplicatedId, build: Callable[[], object], config: Config, of_driver: Container[int]
+    ) -> None:
         self.id, self._config = replicated, config
         self.value = call_apart((config.seed, replicated.name), build)
         if atoms := [part for part in self._roots() if isinstance(part, (*ATOMS, np.generic))]:
@@ -70,6 +79,11 @@ class ReplicatedObject(ReplicatedState):
         entries = self._state.entries()
         self.built = comparable_digests(entries)
         self._expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
+        self._as_built: list[bytearray] | None = None
+        data = (value for value, _ in self._state.found.values() if is_data(value))
+        if any(id(value) in of_driver for value in (*self._roots(), *data)):
+            with self._explained():
+                self._as_built = list(map(copy_of_part, self._state.to_parts(frozenset(), is_readable=False).parts))
 
     # ---- the tasks' references ----
 
@@ -169,6 +183,12 @@ class ReplicatedObject(ReplicatedState):
         """Enter a generation in which only some of the tasks that refer to the object go on."""
         self._attributes = {task: attributes for task, attributes in self._attributes.items() if task in kept}
         self._is_restored, self._last_update = False, None
+
+    def discard(self) -> None:
+        """Undo all updates of an object that belongs to the driver, since the next `build` will return it again."""
+        if self._as_built is not None:
+            with self._explained():
+                self._state.from_parts(self._as_built)
 
     def load(self, parts: Sequence[Stored]) -> None:
         """Restore the object from the snapshot of a task, unless that of another task has done so."""

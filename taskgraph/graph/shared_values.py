@@ -9,10 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
+from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.shared_generators import GENERATORS
 from taskgraph.graph.task_digests import Digests, TaskDigests, protected_objects
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.replica import Replica
+from taskgraph.state.contents import are_internal
 from taskgraph.state.gaps import Gap
 from taskgraph.state.origin import is_of_program
 
@@ -41,7 +43,7 @@ class SharedValues:
         if not before or self._digests is None:
             return
         for name, digests in self._checksums(self._digests).items():
-            if name in before and differing(before[name], digests):
+            if name in before and not are_internal(differing(before[name], digests)):
                 why = "shared by all tasks of a process, and an epoch has changed it: a failure would not roll it back"
                 remedy = (
                     "Keep it in each task, and protect it in init. If the result does not depend on what it holds, "
@@ -61,7 +63,8 @@ class SharedValues:
             return TaskDigests(self._values, (), ())
         arrays = [array for replica in self._primaries for array in replica.arrays]
         objects = [root for replica in self._primaries for root in protected_objects(replica)]
-        return TaskDigests(self._values, arrays, objects)
+        replicated = {one for replica in self._primaries for one in replicated_of(replica.framework)}
+        return TaskDigests(self._values, arrays, objects, list(replicated))
 
     def _follow(self, code: object) -> None:
         """Find the classes and global variables that a class or function of the program leads to."""

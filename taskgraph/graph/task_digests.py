@@ -19,7 +19,7 @@ from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import SCRATCH_OBJECTS
-from taskgraph.state.contents import Cache, ContentReader
+from taskgraph.state.contents import VERSION, Cache, ContentReader, is_internal_to_library
 from taskgraph.state.digest import checksum
 from taskgraph.state.kinds import is_data, kind_of
 from taskgraph.state.reopened import can_be_reopened
@@ -40,7 +40,10 @@ class TaskDigests:
     replicated
         Its replicated objects.
     complete
-        Whether to read every element of large objects, and not a sample.
+        Whether to read every element of large objects, and not a sample. Only complete digests can be compared with
+        those of another copy of the task.
+    version, marks_internals
+        See `ContentReader`.
     """
 
     def __init__(
@@ -51,7 +54,10 @@ class TaskDigests:
         replicated: Sequence[ReplicatedObject] = (),
         *,
         complete: bool = False,
+        version: int = VERSION,
+        marks_internals: bool = False,
     ) -> None:
+        self._version, self._marks_internals = version, marks_internals
         self._task, self._is_complete = task, complete
         # The views keep their arrays alive. A further reference would hide that the task has dropped one.
         self._views, self._arrays = arrays, {id(array.base) for array in arrays if array.base is not None}
@@ -106,6 +112,15 @@ class TaskDigests:
         """Return the paths within an attribute that lead to files which are open for writing."""
         return {path for path, value, _ in self._parts(name) if is_output(value)}
 
+    def private_paths(self, name: str) -> list[str]:
+        """Return the paths within an attribute that lead to private attributes of libraries' objects."""
+        values = {path: value for path, value, _ in self._parts(name)}
+        holders = {path for path, value in values.items() if is_internal_to_library(value, False)}
+        splits = (path.rpartition("._") for path in values)
+        return [
+            holder + dot + rest for holder, dot, rest in splits if dot and holder in holders and rest.isidentifier()
+        ]
+
     def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
         cache = {} if cache is None else cache
@@ -137,12 +152,21 @@ class TaskDigests:
 
     def _contents(self, cache: Cache) -> ContentReader:
         summarized = [ids for ids in (self._protected, SCRATCH_OBJECTS) if ids]
-        return ContentReader(complete=self._is_complete, summary=self._summary, summarized=summarized, cache=cache)
+        return ContentReader(
+            complete=self._is_complete,
+            summary=self._summary,
+            summarized=summarized,
+            cache=cache,
+            version=self._version,
+            marks_internals=self._marks_internals,
+        )
 
     def _summary(self, value: Any) -> int | None:
         """Return a checksum of a value that is not to be read as a whole, or None."""
         if id(value) in self._protected:
-            return self._protected[id(value)][0]  # so that a name which switches between two of them has changed
+            # The position shows a scan that a name has switched between two objects. In another copy of the task it
+            # may be different, since updates can add parts to a replicated object.
+            return 0 if self._is_complete and self._version > 1 else self._protected[id(value)][0]
         if id(value) in SCRATCH_OBJECTS:
             return 0
         if is_output(value):
@@ -156,11 +180,10 @@ def protected_objects(replica: Replica) -> Iterable[object]:
     return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
 
 
-def digests_of(replica: Replica, *, complete: bool = False) -> TaskDigests:
-    """Return what computes the checksums of a task."""
-    return TaskDigests(
-        replica.task, replica.arrays, protected_objects(replica), replicated_of(replica.framework), complete=complete
-    )
+def digests_of(replica: Replica, *, of_init: bool = False) -> TaskDigests:
+    """Return what computes the checksums of a task: for scans, or to compare two runs of its `init`."""
+    objects, replicated = protected_objects(replica), replicated_of(replica.framework)
+    return TaskDigests(replica.task, replica.arrays, objects, replicated, complete=of_init, marks_internals=of_init)
 
 
 def is_output(value: object) -> bool:

@@ -49,7 +49,9 @@ class ReplicatedTable:
                 return state.can_roll_back
             return state.can_roll_back and any(map(has, (*kept, *restore.rebuild))) and not any(map(has, from_scratch))
 
-        self._states = {replicated: state for replicated, state in self._states.items() if is_usable(state)}
+        for state in list(self._states.values()):
+            if not is_usable(state):
+                self._states.pop(state.id).discard()
         usable = {
             task: replica
             for task, replica in kept.items()

@@ -1,14 +1,14 @@
 """Compute digests of the data that a value holds in memory, either completely or from samples of all its parts.
 
 Equal data have equal digests in every process. No lazy data is loaded and no handle is read, and a mapped file counts
-by its name and size. Checkpoints store complete digests, so these must not change between releases.
+by its name and size. Checkpoints and replays store complete digests, so any change to these needs a new `VERSION`.
 """
 
 from __future__ import annotations
 
 import array
 import mmap
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -29,9 +29,13 @@ from taskgraph.state.excerpts import some_of, stride_of
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
 from taskgraph.state.mapped import mapped_file
-from taskgraph.state.origin import is_of_library, is_of_program
+from taskgraph.state.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.own_device import is_own_device
 
+VERSION = 2
+"""The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose."""
+INTERNAL = " (internal)"
+"""Ends the path of what a library's object keeps for itself. That may include padding, an address or a timing."""
 MAX_BYTES, MAX_ITEMS = 16 << 20, 10_000
 """Larger arrays and longer containers are sampled, unless the digest has to be complete."""
 SAMPLE = 4096
@@ -49,6 +53,10 @@ _Opened = tuple[int, Parts, list[object]]
 """The digest of an object itself, its parts that have paths, and its other parts."""
 
 
+class _Counters(tuple[int, ...]):
+    """The integers that a library's compiled object pickles beside its arrays, such as the statistics of queries."""
+
+
 class ContentReader:
     """Reads one value.
 
@@ -60,6 +68,11 @@ class ContentReader:
         Returns the digest of an object that must not be looked into, and None for any other.
     summarized
         Tables with the ids of all lists, tuples and dicts that have a summary.
+    version
+        The rules of the stored digests that the result is compared with. Readers that share a cache need the same.
+    marks_internals
+        Whether the internals of libraries' objects get digests of their own, under paths that end in `INTERNAL`.
+        In digests that are not complete, their `_Counters` always do.
     """
 
     def __init__(
@@ -69,43 +82,56 @@ class ContentReader:
         summary: Callable[[Any], int | None],
         summarized: Sequence[Container[int]],
         cache: Cache,
+        version: int = VERSION,
+        marks_internals: bool = False,
     ) -> None:
+        self._version, self._marks_internals = version, marks_internals
         self._is_complete, self._summary, self._summarized, self._cache = complete, summary, summarized, cache
         self._seen: dict[int, tuple[object, int]] = {}  # keeps the objects alive, so that no id is used twice
 
     def by_path(self, root: object) -> Iterator[tuple[str, object, int]]:
         """Yield the path of each part of a value, the part, and a digest of whatever in it has no path of its own."""
-        todo, paths = deque([("", root)]), 0
+        todo, paths = deque([("", root, False)]), 0
         while todo:
-            path, value = todo.popleft()
+            path, value, is_internal = todo.popleft()
             if type(value) in ProxyTypes or is_ours(value):
                 continue
+            is_internal = self._marks_internals and is_internal_to_library(value, is_internal)
             digest, parts, rest = self._visit(value)
             if paths < _MAX_PATHS:
-                inner = [(path + label, part) for label, part in parts]
+                inner = [(path + label, part, is_internal) for label, part in parts]
                 todo += inner
                 paths += len(inner)
             else:
                 digest, rest = self._without_paths(digest, parts, rest)
+            digests = {is_internal: digest}
             if rest:
-                digest = self._with_all(digest, rest)
-                self._seen[id(value)] = value, digest
-            yield path, value, digest
+                digests = self._with_all(digest, rest, is_internal)
+                self._seen[id(value)] = value, digests[is_internal]
+            for is_marked, digest in digests.items():
+                yield (path + INTERNAL if is_marked else path), value, digest
 
     def shallow(self, value: object) -> int:
         """Return a digest of an object and of the numbers and text that it holds directly."""
         return self._without_paths(*self._open(value))[0]
 
-    def _with_all(self, digest: int, rest: Iterable[object]) -> int:
-        """Combine a digest with those of some objects and of everything that they lead to."""
-        digests, todo = [digest], deque(rest)
+    def _with_all(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
+        """Combine a digest with those of some objects and of all that they lead to, by whether they are internal."""
+        digests = defaultdict(list, {is_internal: [digest]})
+        todo = deque([(rest, is_internal)])
         while todo:
-            value = todo.popleft()
-            own, inner = self._without_paths(*self._visit(value))
-            self._seen[id(value)] = value, own
-            digests.append(own)
-            todo += inner
-        return checksum_of_atoms(digests)
+            values, is_holder_internal = todo.popleft()
+            for value in values:
+                if type(value) is _Counters:
+                    digests[True].append(checksum(value))
+                    continue
+                is_internal = self._marks_internals and is_internal_to_library(value, is_holder_internal)
+                own, inner = self._without_paths(*self._visit(value))
+                self._seen[id(value)] = value, own
+                digests[is_internal].append(own)
+                if inner:
+                    todo.append((inner, is_internal))
+        return {key: checksum_of_atoms(found) for key, found in digests.items()}
 
     def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> tuple[int, list[object]]:
         if not parts:
@@ -153,7 +179,7 @@ class ContentReader:
         else:
             kind = kind_of(value)
         if kind is None or kind is REDUCED:
-            return _open_as_pickle(value)
+            return _open_as_pickle(value, splits_counters=not self._is_complete)
         if kind is OBJECT:
             return 1, list(named(lasting_attributes(value))), []
         if isinstance(value, _CONTAINERS) and not kind.is_given:
@@ -164,7 +190,10 @@ class ContentReader:
             if kind is DICT:
                 return 2, list(_items_and_keys(value)), []
         parts = [(label, part) for label, part in kind.parts(value) if not issubclass(type(part), ATOMS)]
-        return checksum_of_content(value, kind) ^ len(parts), parts, []
+        digest = checksum_of_content(value, kind) ^ len(parts)
+        if self._version > 1:
+            digest = checksum_of_atoms((cls.__name__, digest))
+        return digest, parts, []
 
     def _open_set(self, value: Collection[object]) -> _Opened:
         if digest := checksum_of_atoms(value):
@@ -219,8 +248,30 @@ class ContentReader:
         else:  # a copy of the whole might not fit into memory
             chunks = np.array_split(numbers, min(len(numbers), numbers.nbytes // _CHUNK_BYTES))
         for chunk in chunks:
+            if chunk.flags.fnc and self._version > 1:
+                digest.update(b"by columns")
             digest.update(chunk.ravel("A").view(np.uint8).data)
         return digest.intdigest()
+
+
+def are_internal(paths: Iterable[str]) -> bool:
+    """Return True unless one of some paths leads to more than the internals of a library's object."""
+    return all(path.endswith(INTERNAL) for path in paths)
+
+
+def is_internal_to_library(value: object, is_holder_internal: bool) -> bool:
+    """Return whether a value is a library's object, or part of one.
+
+    Tensors, tables and the program's objects never are, even within a model or a data loader. NumPy's arrays are what
+    their holder is, since libraries also use them as workspace.
+    """
+    cls = type(value)
+    if is_standard(cls) or issubclass(cls, (np.ndarray, *ATOMS, *_CONTAINERS)):
+        return is_holder_internal
+    if is_data(value) or (is_of_program(cls.__module__) and is_standard(builtin_type(cls))):
+        return False
+    is_like_array = hasattr(cls, "shape") or hasattr(cls, "__array__")
+    return is_holder_internal or not is_like_array
 
 
 def _items_of(value: Any) -> Iterable[object]:
@@ -243,7 +294,7 @@ def _items_and_keys(value: Any) -> Parts:
             yield f"{label} key", key
 
 
-def _open_as_pickle(value: object) -> _Opened:
+def _open_as_pickle(value: object, *, splits_counters: bool) -> _Opened:
     """Split an object as pickle would. Unlike a pickle, the parts can be sampled, and a mapped file is not read."""
     try:
         recipe = reduced(value)
@@ -252,5 +303,14 @@ def _open_as_pickle(value: object) -> _Opened:
     if isinstance(recipe, str):
         return checksum(recipe), (), []
     items = [list(iterator or ()) for iterator in recipe[3:5]]
-    digest, rest = checksum_of_items([type(value).__name__, *recipe[1:3], *items], ())
-    return digest, (), rest
+    content, counters = list(recipe[1:3]), []
+    if splits_counters and _may_have_counters(value, state := content[-1]):
+        content[-1] = [one for one in state if type(one) is not int]
+        counters.append(_Counters(one for one in state if type(one) is int))
+    digest, rest = checksum_of_items([type(value).__name__, *content, *items], ())
+    return digest, (), [*rest, *counters]
+
+
+def _may_have_counters(value: object, state: object) -> bool:
+    has_arrays = type(state) is tuple and any(isinstance(one, np.ndarray) for one in state)
+    return has_arrays and is_internal_to_library(value, False) and not isinstance(value, Iterator)

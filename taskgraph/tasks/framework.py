@@ -95,6 +95,10 @@ class ReplicatedState(SavedObjects):
     def adopt(self, kept: Collection[TaskId]) -> None:
         """Enter a generation in which only some of the tasks that refer to it go on. The next `load` restores it."""
 
+    @abstractmethod
+    def discard(self) -> None:
+        """Give the object up. A task that needs it later builds it again."""
+
 
 FindReplicated: TypeAlias = Callable[[ReplicatedId, Callable[[], object]], ReplicatedState]
 """Returns the replicated state of this process. It calls the function if the object has to be built."""

@@ -182,19 +182,22 @@ def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(
     assert all(name in caplog.text for name in (DIFFERS, "self.data", "its linkages", f"the file {rows}"))
 
 
-def test_checkpoints_with_sampled_digests_are_still_told_apart(program, monkeypatch, caplog):
+@pytest.mark.parametrize("version", [0, 1])
+def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatch, caplog, version):
     with monkeypatch.context() as patch:
-        patch.setattr("taskgraph.graph.audit.beginning_of", lambda *arguments: beginning_of(*arguments).sampled())
+        patch.setattr(
+            "taskgraph.graph.audit.beginning_of", lambda *arguments: beginning_of(*arguments).in_version(version)
+        )
         program(1, 2, stop=2)
     assert program(2, 3) == [(5, 20), (0, 30)]
     assert DIFFERS not in caplog.text
 
 
-def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(folds, capsys):
+def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(folds, caplog):
     built = []
     folds(1, 2, stop=2, data=int)
     assert folds(2, data=lambda fold: built.append(fold) or fold) == [5]
-    assert "is changed by init, which taskgraph has called a second time" in capsys.readouterr().err
+    assert "is changed by init, which taskgraph has called a second time" in caplog.text
 
 
 def test_the_digests_that_releases_have_stored_stay_the_same():
@@ -202,4 +205,5 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
     rows = [["a", "long enough", 1]] * 20_000
     task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
     began = beginning_of(SimpleNamespace(linkages={}), SimpleNamespace(task_id=0, replicated_states={}), task, {}, {})
-    assert (began["data"], began.sampled()["data"]) == (10037385209518294611, 12985480674595219465)
+    stored = [12985480674595219465, 10037385209518294611, 13928297910061645055]
+    assert [began.in_version(version)["data"] for version in range(3)] == stored

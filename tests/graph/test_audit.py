@@ -12,6 +12,10 @@ from typing import ClassVar
 import numpy as np
 import pytest
 import scipy.sparse
+from scipy.interpolate import UnivariateSpline
+from scipy.spatial import Delaunay, KDTree
+from sklearn.linear_model import SGDRegressor
+from sklearn.neighbors import KNeighborsRegressor
 
 import taskgraph as tg
 from taskgraph.graph.audit import TIME_SHARE, next_look
@@ -43,13 +47,14 @@ def job_with(first, step, *, setup=None, epochs=6, **options):
 
 
 @pytest.fixture
-def findings(capsys, caplog):
+def findings(caplog):
     """Return a function that runs such a job, and returns what it calls not protected."""
 
     def findings(*arguments, **options):
+        caplog.clear()
         assert job_with(*arguments, **options).start() == 0
-        assert not caplog.records
-        return re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err)
+        assert "cannot tell" not in caplog.text
+        return re.findall(r"NOT PROTECTED: (.*?) is ", caplog.text)
 
     return findings
 
@@ -219,9 +224,9 @@ def overwrite_if(is_wanted, target):
     target += 1
 
 
-def test_what_the_code_cannot_decide_is_a_question_that_does_not_end_a_strict_job(capsys):
+def test_what_the_code_cannot_decide_is_a_question_that_does_not_end_a_strict_job(caplog):
     assert job_with(zeros, lambda task: overwrite_if(task.epoch, task.x), strict=1).start() == 0
-    (line,) = capsys.readouterr().err.splitlines()
+    (line,) = caplog.messages
     assert "does self.x of task 0 carry a value" in line and "TASKGRAPH_REHEARSE=1" in line
 
 
@@ -295,7 +300,7 @@ def test_looks_become_rarer_and_keep_to_their_share_of_the_time():
     assert next_look(1000, running_s=0.01, cost_s=0.001) * 1e-5 * TIME_SHARE >= 0.001
 
 
-def test_a_result_that_only_exit_reads_is_named(capsys):
+def test_a_result_that_only_exit_reads_is_named(caplog):
     class Logging(tg.Task):
         def init(self, framework):
             self.losses = {}
@@ -311,7 +316,7 @@ def test_a_result_that_only_exit_reads_is_named(capsys):
     job.set_task_builder(lambda task_id: Logging())
     before = dict(vars(Logging))
     assert job.start() == 0
-    assert "NOT PROTECTED: self.losses of task 0" in capsys.readouterr().err
+    assert "NOT PROTECTED: self.losses of task 0" in caplog.text
     assert vars(Logging).keys() - {"__slotnames__"} == before.keys()  # the watch has left nothing in the class
 
 
@@ -346,6 +351,48 @@ def test_the_second_init_leaves_the_generators_as_they_were():
     np.random.seed(3)
     assert job_with(np.random.random, lambda task: seen.append(task.x), epochs=1).start() == 0
     assert seen == np.random.RandomState(3).random(2).tolist()
+
+
+POINTS = np.random.default_rng(0).random((50, 2))
+
+
+@pytest.mark.parametrize(
+    ("build", "use"),
+    [
+        (lambda: KDTree(POINTS), lambda task: task.x.query(POINTS)),
+        (lambda: Delaunay(POINTS), lambda task: task.x.find_simplex(POINTS)),
+        (lambda: UnivariateSpline(range(50), POINTS[:, 0]), lambda task: task.x(0.5)),
+        (lambda: KNeighborsRegressor().fit(POINTS, range(50)), lambda task: task.x.predict(POINTS)),
+        (lambda: np.empty(50), lambda task: task.x[:0].sum()),
+    ],
+    ids=["padding", "a cache", "a workspace", "counters", "np.empty"],
+)
+def test_a_constant_is_no_finding_whatever_else_its_library_keeps_in_it(findings, build, use):
+    def first():
+        np.random.random(50)  # makes the audit run init twice, and leaves other bytes in freed memory
+        return build()
+
+    assert findings(first, use, strict=1) == []
+
+
+@pytest.mark.parametrize("count", [1, 1001])
+def test_a_difference_inside_a_librarys_object_is_a_question_and_hides_none_beside_it(findings, caplog, count):
+    def estimators():
+        return [SGDRegressor(alpha=np.random.random())] * count
+
+    assert findings(estimators, lambda task: task.x, strict=1) == []
+    assert "does init always build the same self.x for task 0?" in caplog.text
+    for data in np.array, scipy.sparse.csr_array:
+        found = findings(lambda data=data: [*estimators(), data(np.random.random((2, 2)))], lambda task: task.x)
+        assert found == ["self.x of task 0"]
+
+
+def test_a_librarys_object_that_keeps_changing_is_named(findings):
+    def accumulate_privately(task):
+        task.x._total = getattr(task.x, "_total", 0) + task.w
+
+    assert findings(SGDRegressor, lambda task: task.x.partial_fit(POINTS, range(50)), random_streams=1)
+    assert findings(lambda: Delaunay(POINTS), accumulate_privately) == ["self.x of task 0"]
 
 
 class Slotted(tg.Task):
@@ -392,12 +439,12 @@ class Sharing(tg.Task):
 @pytest.mark.parametrize(
     ("cls", "named"), [(Slotted, ["self.steps of task 0"]), (Sharing, ["HISTORY", "STEPS", "Sharing.losses"])]
 )
-def test_state_in_slots_classes_and_global_variables_is_named(capsys, cls, named):
+def test_state_in_slots_classes_and_global_variables_is_named(caplog, cls, named):
     job = tg.Job("elsewhere", num_tasks=2, epochs=6)
     job.set_task_builder(lambda task_id: cls())
     before = dict(vars(cls))
     assert job.start() == 0
-    assert sorted(re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err)) == named
+    assert sorted(re.findall(r"NOT PROTECTED: (.*?) is ", caplog.text)) == named
     assert {name: vars(cls)[name] for name in before} == before
 
 
@@ -467,11 +514,11 @@ def test_the_record_has_the_findings_of_each_rank(mpirun, tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["w", "ab"])
-def test_a_file_that_epochs_write_to_is_named_with_on_commit(tmp_path, capsys, mode):
+def test_a_file_that_epochs_write_to_is_named_with_on_commit(tmp_path, caplog, mode):
     with open(tmp_path / "log", mode) as log:
         line = b"loss\n" if "b" in mode else "loss\n"
         assert job_with(lambda: log, lambda task: task.x.write(line)).start() == 0
-    assert re.search(r"NOT PROTECTED: self.x of task 0 is a file .*\s+Write by ctx.on_commit", capsys.readouterr().err)
+    assert re.search(r"NOT PROTECTED: self.x of task 0 is a file .*\s+Write by ctx.on_commit", caplog.text)
 
 
 def test_a_file_that_is_scratch_or_not_written_is_not_named(tmp_path, findings):

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import taskgraph as tg
+from tests.graph.test_audit import job_with
 
 
 class Learner(tg.Task):
@@ -61,12 +62,12 @@ def model_by_functions(task, framework):
         (model_by_functions, 0.9, 0.0, ["self.optimizer of task 0"]),
     ],
 )
-def test_only_what_a_failure_would_lose_is_named(capsys, caplog, protect, momentum, dropout, named):
+def test_only_what_a_failure_would_lose_is_named(caplog, protect, momentum, dropout, named):
     job = tg.Job("models", num_tasks=1, epochs=5, progress="off")
     job.set_task_builder(lambda task_id: Learner(protect, momentum, dropout))
     assert job.start() == 0
-    assert re.findall(r"NOT PROTECTED: (.*?) is ", capsys.readouterr().err) == named
-    assert not caplog.records
+    assert re.findall(r"NOT PROTECTED: (.*?) is ", caplog.text) == named
+    assert "cannot tell" not in caplog.text
 
 
 def load(model, weights):
@@ -106,8 +107,14 @@ class Client(tg.Task):
     ("function", "said"),
     [(load, []), (load_by_keys, []), (copy_each, ["does"]), (lambda model, weights: None, ["NOT PROTECTED:"])],
 )
-def test_a_model_that_a_function_overwrites_in_each_epoch_is_not_called_unprotected(capsys, function, said):
+def test_a_model_that_a_function_overwrites_in_each_epoch_is_not_called_unprotected(caplog, function, said):
     job = tg.Job("clients", num_tasks=1, epochs=5, progress="off")
     job.set_task_builder(lambda task_id: Client(function))
     assert job.start() == 0
-    assert re.findall(r"taskgraph: (.*?) self.model", capsys.readouterr().err) == said
+    assert re.findall(r"(does|NOT PROTECTED:) self.model", caplog.text) == said
+
+
+def test_unseeded_weights_are_not_protected_although_they_lie_within_a_librarys_object():
+    job = job_with(lambda: torch.nn.Linear(2, 2), lambda task: task.x(torch.ones(2)), strict=1)
+    with pytest.raises(tg.UsageError, match="different each time that init runs"):
+        job.start()

@@ -102,9 +102,9 @@ def test_a_second_init_that_changes_the_data_of_the_driver_is_a_finding():
         start(init, lambda task, epoch: None)
 
 
-def test_a_second_init_that_changes_no_data_of_its_task_only_warns(capsys):
+def test_a_second_init_that_changes_no_data_of_its_task_only_warns(caplog):
     assert start(lambda task, framework: BUILT.append(np.random.random()), lambda task, epoch: None) == 0
-    assert "BUILT is changed by init" in capsys.readouterr().err
+    assert "BUILT is changed by init" in caplog.text
 
 
 HEIRS = """

@@ -157,6 +157,23 @@ def test_a_file_of_another_user_needs_trust(path):
     assert str(TaskReplay.read(path, trusting=True)) == "task 1 in epochs 2 to 4"
 
 
+def test_a_value_with_a_delay_is_copied_as_in_the_job(tmp_path):
+    class Reusing(Ring):
+        def set_epoch(self, ctx, epoch):
+            total = ctx.allreduce("total", delay=1)
+            ctx.compose(
+                self.give, [total, ctx.inbound(ctx.task_id, 0, delay=1)], [total, ctx.outbound(ctx.task_id, 0, delay=1)]
+            )
+
+        def give(self, ins, outs):
+            gradient = np.ones(100_000)
+            for end in outs:
+                end.put(gradient, copy=False)
+                gradient += 1
+
+    assert "the same bits" in play(Reusing, TaskReplay.read(record(Reusing, tmp_path, "1:2-3")))
+
+
 def test_a_damaged_file_is_refused(path):
     Path(path).write_bytes(Path(path).read_bytes().replace(np.ones(2).tobytes(), bytes(16)))
     with pytest.raises(tg.UsageError, match="is damaged"):

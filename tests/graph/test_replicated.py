@@ -219,3 +219,40 @@ def test_tasks_find_the_state_in_their_new_process(mpirun, options, said):
     done = mpirun.run(PROGRAM, ranks=3, args=["--slow"] * (said == "move"), env=env, ulfm=True)
     assert (done.status, done.stdout) == (0, "right\n"), done
     assert said in done.stderr
+
+
+OF_DRIVER = """
+import sys, numpy as np, taskgraph as tg
+
+model = [{"weights": np.zeros(3)} for _ in range(3)]
+
+def step(layers):
+    for layer in layers:
+        layer["weights"] += layer.setdefault("moment", np.ones(3))
+
+class Node(tg.Task):
+    def init(self, framework):
+        self.weights = [layer["weights"] for layer in framework.replicated("model", lambda: model)]
+        self.history = framework.replicated("history", lambda: np.empty(500))
+
+    def set_epoch(self, ctx, epoch):
+        ctx.update(step, "model")
+
+    def exit(self):
+        return float(self.weights[1][0])
+
+job = tg.Job("of-driver", 2, epochs=20, strict=True)
+job.set_task_builder(lambda task_id: Node())
+status = job.start()
+if job.is_main:
+    print(job.results)
+sys.exit(status)
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("every", ["50", "1"], ids=["back to the start", "back to a snapshot"])
+def test_a_strict_job_replicates_an_object_of_the_driver_and_survives_a_kill(mpirun, every):
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=10", "TASKGRAPH_PROTECT_EVERY": every}
+    done = mpirun.run(OF_DRIVER, ranks=2, ulfm=True, env=env)
+    assert (done.status, done.stdout) == (0, "[20.0, 20.0]\n"), done

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import scipy.sparse
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.state import contents
@@ -89,12 +89,15 @@ VALUES = st.recursive(
 )
 
 
-@pytest.mark.xfail(strict=True, reason="an atom is hashed as a sequence of one, and checkpoints store these digests")
 def test_a_number_differs_from_a_list_of_that_number():
     assert digests({"a": [1], "b": 1}) != digests({"a": [1], "b": [1]})
 
 
-@seed(0)
+def test_a_square_matrix_differs_from_its_transpose():
+    matrix = np.arange(9).reshape(3, 3)
+    assert digests(matrix) != digests(matrix.T)
+
+
 @given(VALUES, VALUES, st.sampled_from([1, 101]))
 def test_copies_have_equal_digests_and_other_values_do_not(one, other, repeats):
     assert digests([one] * repeats) == digests(copy.deepcopy([one] * repeats))

@@ -480,7 +480,8 @@ class Worker:
             raise UsageError(
                 f"{action.why}. Going back has not helped. Likely causes: the object is built without a seed, or "
                 "changed outside ctx.update; an update is not deterministic; the hosts have different CPUs, GPUs or "
-                "libraries; or one of them is faulty"
+                "libraries, or one of them is faulty; or an array has uninitialized bytes, from np.empty outside "
+                "build or from the padding of records"
             )
         say(f"{action.why}. The job goes back to the last state on which they agreed")
         decision = self._decision

@@ -18,7 +18,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.numerics import Numerics
 
-FORMAT = 1
+FORMAT = 2
 _INDEX = "replay.json"
 
 
@@ -54,6 +54,10 @@ class ReplayIndex:
         The names of the graphs that the program had started before this one.
     layout, state
         A description of each protected value, and the numbers of the parts of the snapshot before the epoch `first`.
+    digest_version
+        The `taskgraph.state.contents.VERSION` of the digests.
+    uses_devices
+        Whether the task's process computed on a GPU or another accelerator.
     """
 
     format: int = FORMAT
@@ -66,6 +70,8 @@ class ReplayIndex:
     task: TaskId
     first: Epoch
     layout: Mapping[str, str]
+    digest_version: int = 1
+    uses_devices: bool = False
     state: list[int] = field(default_factory=list)
     epochs: list[RecordedEpoch] = field(default_factory=list)
 

@@ -47,7 +47,8 @@ def layout_of(replica: Replica) -> dict[str, str]:
 class ObservedTask(Task):
     """Passes `set_epoch` on to a task, and describes that epoch in `seen`."""
 
-    def __init__(self, replica: Replica, task: Task) -> None:
+    def __init__(self, replica: Replica, task: Task, digest_version: int) -> None:
+        self._digest_version = digest_version
         self.replica, self._task, self.codec = replica, task, GraphCodec()
         self.seen = RecordedEpoch()
 
@@ -91,7 +92,9 @@ class ObservedTask(Task):
             return
         load_adapters()
         with suppress(CannotPickle):  # `put` explains that
-            reader = ContentReader(complete=True, summary=lambda value: None, summarized=(), cache={})
+            reader = ContentReader(
+                complete=True, summary=lambda value: None, summarized=(), cache={}, version=self._digest_version
+            )
             parts = reader.by_path(self.codec.copy(value))  # only what would arrive counts
             digest = checksum([(path, digest) for path, _, digest in parts])
             self.seen.digests.append((f"channel {name_of(channel)}", digest))

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-import numpy as np
-
 from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor, Pump, own_copy
+from taskgraph._native.combining import read_only
 from taskgraph.errors import UsageError
 from taskgraph.graph.replay.file import RecordedEpoch, TaskReplay
 from taskgraph.graph.replay.observed import ObservedTask, layout_of, name_of
-from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId
+from taskgraph.graph.values import GraphCodec
+from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
 from taskgraph.protocol.messages import Restore
 from taskgraph.protocol.numerics import Numerics, differences
 from taskgraph.rank.threads.libraries import loaded_libraries
@@ -55,7 +55,7 @@ class Player:
 
     def wrap(self, replica: Replica, task: Task, failed: object) -> Task:
         """Observe the task, as its `ReplayRecorder`."""
-        self._task = ObservedTask(replica, task)
+        self._task = ObservedTask(replica, task, self._replay.index.digest_version)
         return self._task
 
     def flush(self) -> None:
@@ -151,17 +151,18 @@ class _Discard(Port):
 
 class _Result(InboundChannel):
     def get(self, copy: bool = True) -> Any:
-        return super().get() if copy else _read_only(super().get())
+        return super().get() if copy else read_only(super().get(), GraphCodec())
 
 
-def _read_only(value: Any) -> Any:
-    """Return a value with read-only arrays, so that a write fails as it does in a job."""
-    if type(value) is np.ndarray:
-        value = value.view()
-        value.flags.writeable = False
-    elif type(value) is dict:
-        return {key: _read_only(item) for key, item in value.items()}
-    return type(value)(map(_read_only, value)) if type(value) in (list, tuple) else value
+class _Delayed(OutboundChannel):
+    """A job always copies a value with a delay, so the task may go on changing it."""
+
+    def put(self, value: object, copy: bool = True) -> None:
+        super().put(value, copy=True)
+
+
+def _outbound_type(channel: ChannelId | CollectiveId) -> type[OutboundChannel]:
+    return _Delayed if delay_of(channel) else OutboundChannel
 
 
 @dataclass(eq=False)
@@ -184,9 +185,10 @@ class _Ends:
         return InboundChannel(self._runner, channel, _key_of(name_of(channel)))
 
     def outbound(self, channel: ChannelId) -> OutboundChannel:
-        return OutboundChannel(self._runner, channel, _key_of(name_of(channel)))
+        return _outbound_type(channel)(self._runner, channel, _key_of(name_of(channel)))
 
     def collective(self, collective: CollectiveId, task: TaskId) -> _Collective:
         end: Any = self._runner, collective, _key_of(name_of(collective)), task
         inbound = _Result(*end) if task in collective.receivers else None
-        return _Collective(collective, inbound, OutboundChannel(*end) if task in collective.sources else None)
+        outbound = _outbound_type(collective)(*end) if task in collective.sources else None
+        return _Collective(collective, inbound, outbound)

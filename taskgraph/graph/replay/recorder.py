@@ -20,6 +20,8 @@ from taskgraph.rank.threads.libraries import loaded_libraries
 from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import copy_of_part
+from taskgraph.state.contents import VERSION
+from taskgraph.state.own_device import uses_devices
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.task import Task
 
@@ -68,6 +70,7 @@ class TaskRecorder:
             task=replica.id,
             first=epoch,
             layout=layout_of(replica),
+            digest_version=VERSION,
         )
         replay, parts = TaskReplay(index), replica.parts()
         parts[len(replica.state)] = b""  # `Replica.pending`: a replay makes no calls, and sends and logs nothing
@@ -78,6 +81,7 @@ class TaskRecorder:
         """Write the replay, and return a message with its command. A store that fails does not end the job."""
         replay, self._replay = self._replay, None
         assert replay is not None
+        replay.index.uses_devices = uses_devices()
         try:
             store = CheckpointStore(self._config.checkpoint or DIRECTORY, self._config.name)
             path = store.put_replay(replay.index.task, replay.index.first, replay.write)
@@ -92,7 +96,7 @@ class _RecordedTask(ObservedTask):
     def __init__(
         self, replica: Replica, task: Task, recorder: TaskRecorder, epochs: range, failed: Retry | None
     ) -> None:
-        super().__init__(replica, task)
+        super().__init__(replica, task, VERSION)
         self._recorder, self._epochs, self._failed = recorder, epochs, failed
         self._replay: TaskReplay | None = None
 
