@@ -7,13 +7,13 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import closing
-from itertools import groupby
 from pathlib import Path
 
 import click
 
 from taskgraph.record.words import counted
-from taskgraph.snapshots.log_file import HEADER, CsvLog
+from taskgraph.snapshots.log_file import CsvLog
+from taskgraph.snapshots.log_table import HEADER, name_in
 
 
 @click.command()
@@ -33,7 +33,7 @@ def log(file: Path, task: int | None, tensorboard: Path | None) -> None:
     """
     source = CsvLog(Path(str(file.expanduser().resolve()).removesuffix(".parts")))
     try:
-        if not (source.path.is_file() or source.parts.is_dir()) or source.is_foreign:
+        if not (source.path.is_file() or source.parts.is_dir()):
             raise click.ClickException(f"{file} is not a log: name the .csv file of a job with the option log")
         rows = source.rows(task)
         if tensorboard is None:
@@ -47,7 +47,7 @@ def log(file: Path, task: int | None, tensorboard: Path | None) -> None:
     except OSError as error:
         raise click.ClickException(str(error)) from None
     except ValueError as error:
-        raise click.ClickException(f"{file} is damaged: {error}") from None
+        raise click.ClickException(f"{file} is not a log, or is damaged: {error}") from None
 
 
 def _export(rows: Iterable[bytes], directory: Path) -> int:
@@ -58,14 +58,13 @@ def _export(rows: Iterable[bytes], directory: Path) -> int:
         raise click.ClickException("the export needs TensorBoard: pip install tensorboard") from None
     if any(directory.glob("*tfevents*")):
         raise click.ClickException(f"{directory} has a run already, which TensorBoard would mix in: name a new one")
+    by_point = defaultdict[tuple[int, str], tuple[float, int]](lambda: (0.0, 0))  # a spreadsheet may sort the rows
+    for cells in csv.reader(row.decode() for row in rows):
+        point = int(cells[0]), name_in(cells[2])
+        total, count = by_point[point]
+        by_point[point] = total + float(cells[3]), count + 1
     directory.mkdir(parents=True, exist_ok=True)
-    count = 0
     with closing(Writer(str(directory))) as writer:
-        for epoch, of_epoch in groupby(csv.reader(row.decode() for row in rows), key=lambda row: int(row[0])):
-            by_name = defaultdict(list)
-            for _, _, name, value in of_epoch:
-                by_name[name].append(float(value))
-            for name, values in by_name.items():
-                writer.add_scalar(name, sum(values) / len(values), epoch)
-            count += len(by_name)
-    return count
+        for (epoch, name), (total, count) in sorted(by_point.items()):
+            writer.add_scalar(name, total / count, epoch)
+    return len(by_point)

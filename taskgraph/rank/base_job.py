@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import cache, wraps
 from types import FunctionType
 from typing import Any, Protocol
@@ -21,6 +22,7 @@ from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.snapshots.log_file import reserve_log
 from taskgraph.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
 from taskgraph.system.memory import available_memory
 from taskgraph.system.mpi_finalize import finalize_postponed
@@ -162,7 +164,8 @@ class BaseJob:
         launched = detect(os.environ)
         _refuse_too_many(self.config.num_tasks, launched)
         reporter = self._reporter(launched)
-        with finalize_postponed():
+        with finalize_postponed(), ExitStack() as at_end:
+            at_end.callback(lambda: reserve_log(program.config))  # the job may still get another number
             if launched is None:
                 from taskgraph.rank.alone import run_alone
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -16,13 +17,14 @@ from time import monotonic
 
 from taskgraph._native.logged import RankLogBase, Series, TaskLogBase, rows_as_text
 from taskgraph.config import Config
-from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId, tasks_as_text
 from taskgraph.protocol.pacing import WORK_PER_COST
 from taskgraph.record import bounds
 from taskgraph.record.curves import curve_of
 from taskgraph.record.model import Curve
 from taskgraph.snapshots.log_file import CsvLog, Written, unique_name
+from taskgraph.snapshots.log_table import LogTable, UnreadableLog, field_of
 from taskgraph.tasks.on_commit import CommitCalls
 
 log = logging.getLogger(__name__)
@@ -32,7 +34,7 @@ WRITE_S, LONGEST_WRITE_S = 1.0, 60.0
 RANK_ROWS, TASK_ROWS = 16_384, 1024
 """A rank writes earlier once it has so many new rows, plus so many for each of its tasks."""
 MOST_UNWRITTEN_BYTES = 64 << 20
-"""While the file system fails, a rank keeps so much before it ends the job."""
+"""While the file system fails, a rank keeps so much before it drops rows."""
 
 
 class RankLog(RankLogBase):
@@ -53,7 +55,7 @@ class RankLog(RankLogBase):
     file: CsvLog | None
 
     def __init__(self, config: Config) -> None:
-        self.file = None if config.log is None else CsvLog.of_job(config.log, config.name)
+        self.file = CsvLog.of_job(config)
         self.series: dict[str, Series] = {}
         self.room = RANK_ROWS
         self.sorts_names = config.needs.composes_graphs
@@ -61,7 +63,8 @@ class RankLog(RankLogBase):
         self._all_series: dict[str, Series] = {}
         self._tasks: list[TaskLog] = []
         self.write_at = monotonic() + WRITE_S
-        self._is_open = self._has_warned = False
+        self._is_open = False
+        self._warned: set[str] = set()
 
     def adopt(self, tasks: Iterable[TaskLog]) -> None:
         """Continue with tasks that were just built or restored. Raise `UsageError` if the file cannot be used."""
@@ -70,9 +73,7 @@ class RankLog(RankLogBase):
             task.rank = self
         if self.file is None:
             if any(self._tasks):
-                log.warning("the job continues without the option log, so its log file will stay incomplete")
-                for task in self._tasks:
-                    task.load(b"")
+                self._warn_once("the job continues without the option log, so its log file will stay incomplete")
         elif not self._is_open:
             _prepare(self.file)
             self._is_open = True
@@ -103,10 +104,11 @@ class RankLog(RankLogBase):
                 task.write()
         except OSError as error:
             if unwritten_bytes > MOST_UNWRITTEN_BYTES:
-                raise _unwritable(error) from error
-            if not self._has_warned:
-                log.warning("%s; its rows are kept, and written later", _unwritable(error))
-            self._has_warned = True
+                self._warn_once("the log still cannot be written: %s; rows are dropped until it can", error)
+                for task in self._tasks:
+                    task.drop()
+            else:
+                self._warn_once("the log cannot be written: %s; its rows are kept, and written later", error)
         now = monotonic()
         self.write_at = now + min(max(WRITE_S, WORK_PER_COST * (now - began)), LONGEST_WRITE_S)
         self.room = RANK_ROWS + TASK_ROWS * len(self._tasks)
@@ -118,27 +120,53 @@ class RankLog(RankLogBase):
                 task.write()
 
     def close(self) -> None:
-        """Write all rows after the last epoch. Raise `TaskgraphError` if that fails."""
-        try:
-            for task in self._tasks:
+        """Write all rows after the last epoch. A failure is only a warning, since the job has its results."""
+        for task in self._tasks:
+            try:
                 task.write(is_final=True)
-        except OSError as error:
-            raise _unwritable(error) from error
+            except OSError as error:
+                self._warn_once("the log cannot be written: %s; its last rows are lost", error)
 
     def finish(self) -> None:
         """Merge the rows of all tasks into the file. One rank calls this, after all have called `close`."""
         if self.file is None:
             return
+        path = self.file.path
         try:
-            if incomplete := self.file.finish(self._num_tasks):
-                log.warning(
-                    "the log %s is incomplete for %s: all hosts must share %s, and no other job may use or remove it",
-                    self.file.path,
-                    tasks_as_text(incomplete),
-                    self.file.parts,
-                )
-        except OSError as error:  # the job has its results, which an exception would cost
-            log.warning("%s; 'taskgraph log %s' prints its rows", _unwritable(error), self.file.path)
+            merged = self.file.finish(self._num_tasks)
+        except OSError as error:
+            log.warning("the log cannot be written: %s; 'taskgraph log %s' prints the rows on disk", error, path)
+            return
+        except UnreadableLog as error:
+            log.warning(
+                "the log %s cannot be continued, and is left as it is: %s. Once that is corrected, 'taskgraph log' "
+                "prints it with the new rows",
+                path,
+                error,
+            )
+            return
+        kept = "" if merged.copy is None else f". The previous file is kept as {merged.copy}"
+        if merged.incomplete:
+            log.warning(
+                "the log %s is incomplete for %s: all hosts must share %s, and no other job may use or remove it%s",
+                path,
+                tasks_as_text(merged.incomplete),
+                self.file.parts,
+                kept,
+            )
+        if merged.edited:
+            log.warning(
+                "the log %s continues a file that was edited, or saved by another program or run: the earlier rows of "
+                "%s are taken as found there, and may be incomplete%s",
+                path,
+                tasks_as_text(merged.edited),
+                kept,
+            )
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning(message, *arguments)
 
 
 class TaskLog(TaskLogBase):
@@ -160,7 +188,7 @@ class TaskLog(TaskLogBase):
         self._segment: str | None = None
 
     def __bool__(self) -> bool:
-        return bool(self.rows or self._unwritten or self._written.segments)
+        return bool(self.rows or self._unwritten or self._written.segments or self._written.checksum)
 
     def encode(self) -> int:
         """Turn the new rows into text. Return the size of all text that is not written yet."""
@@ -174,11 +202,18 @@ class TaskLog(TaskLogBase):
         file = self.rank.file
         if file is None or not (self.encode() or is_final):
             return
+        if self._segment is None or not (file.parts / self._segment).exists():  # someone may have removed it
+            file.parts.mkdir(parents=True, exist_ok=True)
+            self._segment = unique_name(self._task)
         if self._unwritten:
-            self._segment = self._segment or unique_name(self._task)
             self._written = file.append(self._written, self._segment, self._unwritten)
             self._unwritten.clear()
         file.write_index(self._task, replace(self._written, is_final=is_final))
+
+    def drop(self) -> None:
+        """Give up the rows that are encoded but not written. The checksum will show that they are missing."""
+        self._written = replace(self._written, checksum=zlib.crc32(self._unwritten, self._written.checksum))
+        self._unwritten.clear()
 
     def save(self) -> bytes:
         """Return the state for a snapshot. It is empty if there are no rows."""
@@ -196,15 +231,18 @@ class TaskLog(TaskLogBase):
 
 def _prepare(file: CsvLog) -> None:
     try:
-        if file.is_foreign:
-            raise UsageError(f"log='{file.path}' would replace a file that is not a log: choose another name")
+        if file.has_content and LogTable(file.path).has_additions:
+            raise UsageError(
+                f"log='{file.path}' has a title or added columns, which the job would overwrite: remove them, or "
+                "choose another name"
+            )
         file.parts.mkdir(parents=True, exist_ok=True)
+    except UnreadableLog as error:
+        raise UsageError(
+            f"log='{file.path}' would replace a file that is not a log ({error}): choose another name"
+        ) from None
     except OSError as error:
         raise UsageError(f"log='{file.path}' cannot be written ({error.strerror}): choose another place") from None
-
-
-def _unwritable(error: OSError) -> TaskgraphError:
-    return TaskgraphError(f"the log cannot be written: {error}")
 
 
 @lru_cache(maxsize=4096)
@@ -212,4 +250,4 @@ def _as_field(name: str) -> str:
     """Return a name as a field of a CSV file, on one line."""
     if not (0 < len(name) <= bounds.TEXT and name.isprintable()):
         raise UsageError(f"log was given the name {name!r:.60}: use 1 to {bounds.TEXT} printable characters")
-    return '"{}"'.format(name.replace('"', '""')) if "," in name or '"' in name else name
+    return field_of(name)

@@ -33,3 +33,24 @@ def test_other_files_are_refused(tmp_path):
     for path in (__file__, tmp_path, tmp_path / "missing.csv"):
         done = log(path)
         assert (done.exit_code, "is not a log" in done.output) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        b'\xef\xbb\xbf"epoch","task","name","value"\r\n"7","0","-x","0.5"\r\n,,,\r\n',
+        b"epoch, task, name, value\n7, 0, -x, 0.5\n",
+        b"sep=;\nEpoch;Task;Name;Value\n7,0;0;'-x;0,5",
+        "My run\nname\tnote\tvalue\ttask\tepoch\n-x\tgood\t0.5\t0.0\t7.0\n".encode("utf-16"),
+    ],
+)
+def test_it_reads_what_a_spreadsheet_has_saved(tmp_path, saved):
+    (tmp_path / "fit.csv").write_bytes(saved)
+    assert log(tmp_path / "fit.csv").stdout == "epoch,task,name,value\n7,0,'-x,0.5\n"
+
+
+@pytest.mark.parametrize("row", ["1.000,0,x,1", '1,0,x,"1,234"', "1,0,x,0,5", "Total,,,3"])
+def test_it_names_a_line_that_it_would_have_to_guess(tmp_path, row):
+    (tmp_path / "fit.csv").write_text(f"epoch,task,name,value\n{row}\n")
+    done = log(tmp_path / "fit.csv")
+    assert (done.exit_code, "line 2:" in done.output) == (1, True)

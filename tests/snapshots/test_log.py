@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import shutil
 import tracemalloc
 from decimal import Decimal
 
@@ -66,7 +67,7 @@ def writes(request, monkeypatch):
 @pytest.mark.parametrize("options", [{}, {"ranks": 2}, {"rehearse": True}])
 def test_the_file_has_all_values_by_epoch_and_task_and_replaces_an_older_log(path, writes, options):
     run(path, 9, tasks=3)
-    run(path.parent, 5, **options)
+    run(path, 5, **options)
     assert rows(path) == losses(5)
     assert list(path.parent.iterdir()) == [path]
 
@@ -118,7 +119,7 @@ def test_the_file_has_only_the_history_that_has_survived(tmp_path_factory, event
             zombie.add(99, {"x": -1})
             zombie.write()
     task.rank.close()
-    assert task.rank.file.finish(1) == []
+    assert task.rank.file.finish(1) == ([], [], None)
     assert rows(path) == [(epoch, 0, "x", str(value)) for epoch, value in enumerate(values)]
 
 
@@ -126,12 +127,80 @@ def test_rows_outlast_a_file_system_that_fails_for_a_while(path, caplog):
     task = process(path)
     task.add(0, {"x": 1})
     task.rank.file.parts.rmdir()
+    task.rank.file.parts.touch()
     task.rank.write()
+    task.rank.file.parts.unlink()
     assert "written later" in caplog.text
     heir = process(path, task.save())
     heir.rank.close()
     heir.rank.finish()
     assert rows(path) == [(0, 0, "x", "1")]
+
+
+@pytest.mark.parametrize("for_good", [False, True])
+def test_a_job_that_loses_its_parts_finishes(path, writes, monkeypatch, caplog, for_good):
+    def numbers(epoch):
+        if epoch == 5 and parts.is_dir():
+            shutil.rmtree(parts)
+            if for_good:
+                parts.touch()
+        return {"loss": epoch / 3}
+
+    parts = path.with_suffix(".csv.parts")
+    monkeypatch.setattr(log, "MOST_UNWRITTEN_BYTES", 10)
+    run(path, 12, numbers)
+    if for_good:
+        assert "cannot be written" in caplog.text
+    else:
+        assert rows(path)[-14:] == losses(12)[-14:]
+        assert ("incomplete" in caplog.text) == (rows(path) != losses(12))
+
+
+@pytest.mark.parametrize("checkpoints", [(None, None), ("a", "a"), ("a", "b")])
+def test_the_jobs_of_a_program_keep_their_logs_apart_in_a_directory(tmp_path, checkpoints):
+    for epochs, checkpoint in zip((5, 3), checkpoints, strict=True):
+        run(tmp_path, epochs, checkpoint=checkpoint and tmp_path / checkpoint)
+    assert (rows(tmp_path / "fit.csv"), rows(tmp_path / "fit.job2.csv")) == (losses(5), losses(3))
+
+
+@pytest.fixture
+def extend(path, monkeypatch):
+    """Run 8 epochs, most of whose rows are then only in the file. Return a function that continues the job."""
+    monkeypatch.setattr(log, "RANK_ROWS", 3)
+    monkeypatch.setattr(log, "TASK_ROWS", 0)
+
+    def extend(epochs, log=path):
+        run(log, epochs, checkpoint=path.parent / "saved")
+
+    extend(8)
+    return extend
+
+
+def test_a_resume_continues_a_file_that_a_spreadsheet_has_saved(path, extend):
+    saved = path.read_text().replace(",", ";").replace(".", ",").replace("\n", "\r\n").encode("utf-8-sig")
+    path.write_bytes(saved)
+    for epochs in (11, 14):
+        extend(epochs)
+        assert rows(path) == losses(epochs)
+    assert [copy.read_bytes() for copy in path.parent.glob("fit.csv.*")] == [saved]
+
+
+def test_a_resume_leaves_an_unreadable_file_alone(path, extend, caplog):
+    path.write_text(edited := path.read_text().replace("1.0", "one"))
+    extend(11)
+    assert path.read_text() == edited
+    assert "line 8: the value 'one'" in caplog.text
+
+
+def test_a_run_without_the_option_costs_only_its_own_rows(path, extend):
+    extend(10, log=None)
+    extend(12)
+    assert rows(path) == losses(8) + losses(12)[-4:]
+
+
+def test_a_name_that_looks_like_a_formula_stays_text(path):
+    run(path, 1, lambda epoch: {"=1+1": -1}, tasks=1)
+    assert rows(path) == [(0, 0, "'=1+1", "-1")]
 
 
 def test_lost_rows_are_reported(path, caplog):
