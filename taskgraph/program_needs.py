@@ -20,11 +20,14 @@ class ProgramNeeds:
     calls_engine
         Whether the program calls the engine, in place of being called by it. Such a program has worked before its job
         begins and ends together with it. It records itself for a check, and notices by itself that it has finished.
-    composes_graphs
-        Whether the user composes the epochs. The engine then offers collectives and delays, checks the graph, and times
-        the tasks. Otherwise the tasks are ours, take turns within one processor, and send through a mailbox.
+    has_task_threads
+        Whether each task runs in a thread of its own, so that MPI is called from several threads.
+    may_call_mpi
+        Whether the program's libraries may call MPI during a step. No background thread may drive transfers then.
     gathers_results
         Whether the engine brings the results of all tasks to the driver. Otherwise the rank of task 0 has the only one.
+    sorts_log_names
+        Whether the rows that a task logs in an epoch are sorted by name, because its processors run in no fixed order.
     saves_process
         Whether a snapshot holds a running function, with its environment and a summary of its source. Such a program
         rehearses its own restores.
@@ -33,11 +36,13 @@ class ProgramNeeds:
     recovers_in_place: bool = True
     has_own_messages: bool = False
     calls_engine: bool = False
-    composes_graphs: bool = False
+    has_task_threads: bool = False
+    may_call_mpi: bool = True
     gathers_results: bool = False
+    sorts_log_names: bool = False
     saves_process: bool = True
 
 
-OF_GRAPHS = ProgramNeeds(composes_graphs=True, gathers_results=True, saves_process=False)
-OF_RUN = ProgramNeeds()
+OF_GRAPHS = ProgramNeeds(may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False)
+OF_RUN = ProgramNeeds(has_task_threads=True)
 OF_STEPS = ProgramNeeds(recovers_in_place=False, has_own_messages=True, calls_engine=True)

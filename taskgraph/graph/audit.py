@@ -35,7 +35,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.definition import Board, JobDefinition
 from taskgraph.snapshots.replica import Replica
-from taskgraph.state import seeds
+from taskgraph.state import own_device, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.audit import versions_read
 from taskgraph.state.contents import Cache
@@ -261,7 +261,7 @@ class GraphAudit:
             replica.framework.is_primary,
             lambda status: None,
             replica.framework.find_replicated,
-            self._definition.device,
+            own_device.device,
         )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(replica.id, task).init(framework)

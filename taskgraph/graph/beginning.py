@@ -24,6 +24,7 @@ from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, number
 from taskgraph.ids import TaskId
 from taskgraph.snapshots.definition import Conclude, JobDefinition
 from taskgraph.snapshots.replicated_table import ReplicatedTable
+from taskgraph.state import own_device
 from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.contents import VERSION, Cache
@@ -66,7 +67,7 @@ def choose_checkpoints(
 ) -> Config:
     """Call `JobNumber.choose` with tasks that are built only for it. The driver's generators stay as they are."""
     driver, before = DriverVariables(variables, definition.build), dict[str, Digests]()
-    table = ReplicatedTable(definition.replicate)
+    table = ReplicatedTable(definition.user_tasks)
 
     def beginning_of_copy(task_id: TaskId) -> Mapping[str, int]:
         load_adapters()
@@ -75,7 +76,7 @@ def choose_checkpoints(
             before.update(before or driver.digests())
             if isinstance(task := definition.build(task_id), Task):
                 framework = Framework(
-                    task_id, definition.config.num_tasks, True, lambda status: None, table.find, definition.device
+                    task_id, definition.config.num_tasks, True, lambda status: None, table.find, own_device.device
                 )
                 set_context(task, framework.outside_epoch)
                 definition.wrap(task_id, task).init(framework)

@@ -223,7 +223,7 @@ class Job(BaseJob):
 
 
 class _GraphDefinition(JobDefinition):
-    """One run of a `Job`, as the engine sees it."""
+    """One run of a `Job`, as the engine sees it. It is also its own `UserTasks`."""
 
     codec = GraphCodec
 
@@ -234,6 +234,7 @@ class _GraphDefinition(JobDefinition):
         module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
+        self.user_tasks = self
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""

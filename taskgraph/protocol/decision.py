@@ -19,7 +19,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout
-from taskgraph.protocol.retries import Retry
+from taskgraph.protocol.reasons import Reason, ReplayRun, Retry, reason_from_json, reason_to_json
 from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
 
@@ -41,6 +41,8 @@ class Decision:
         The work of each task, as the user has given it or the job has measured it. Empty: it is not known.
     is_move
         Whether the generation begins without a death (`taskgraph.protocol.moves`).
+    reason
+        The request that this generation answers, or None. What lasts beyond it is in the following five attributes.
     lookahead
         How many epochs a rank may run ahead of the last commit (`taskgraph.protocol.strides`).
     repeat
@@ -48,7 +50,9 @@ class Decision:
     disputed
         The boundary at which replicas have last disagreed (`taskgraph.protocol.agreement`), or -1.
     retry
-        The last exception for which the job has gone back (`taskgraph.protocol.retries`), or None.
+        The last exception that the job has retried (`taskgraph.protocol.rollback`), or None.
+    recording
+        The exception that ends the job, if this generation only records its replay.
     boundary
         The boundary to resume from.
     holders
@@ -89,10 +93,12 @@ class Decision:
     layout: Layout
     weights: tuple[int, ...] = ()
     is_move: bool = False
+    reason: Reason | None = None
     lookahead: int = 0
     repeat: Repeat | None = None
     disputed: Epoch = -1
     retry: Retry | None = None
+    recording: ReplayRun | None = None
     boundary: Epoch
     holders: tuple[frozenset[Host], ...]
     rebuild: tuple[TaskId, ...] = ()
@@ -127,11 +133,6 @@ class Decision:
         return not generations_before(self.generation)
 
     @property
-    def recording(self) -> Retry | None:
-        """The exception that ends the job, if this generation only records its replay."""
-        return self.retry if self.retry is not None and self.retry.records else None
-
-    @property
     def history(self) -> History:
         """The resume boundaries that this decision records, by generation."""
         return {**dict(self.earlier), self.generation: self.boundary}
@@ -155,6 +156,8 @@ class Decision:
                 "repeat": self.repeat,
                 "disputed": self.disputed,
                 "retry": self.retry,
+                "recording": self.recording,
+                "reason": None if self.reason is None else reason_to_json(self.reason),
                 "boundary": self.boundary,
                 "holders": _counted(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
@@ -198,6 +201,8 @@ class Decision:
                 repeat=Repeat(*map(int, read["repeat"])) if read.get("repeat") else None,
                 disputed=int(read.get("disputed", -1)),
                 retry=Retry(*read["retry"]) if read.get("retry") else None,
+                recording=ReplayRun(*read["recording"]) if read.get("recording") else None,
+                reason=reason_from_json(read["reason"]) if read.get("reason") else None,
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
                 rebuild=_between(read["rebuild"]),

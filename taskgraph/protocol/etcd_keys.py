@@ -18,7 +18,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.inventory import HostInventory
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Reason, decode_reason, encode_reason
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 
 
@@ -64,7 +64,7 @@ class MoveRequested:
     """The root wants this generation to begin, with tasks on other ranks."""
 
     generation: Generation
-    move: Move
+    reason: Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +171,7 @@ def decode_key(key: str, value: bytes) -> JobEvent | None:
         case ["gen", _, "decision"]:
             return Decided(Decision.decode(value))
         case ["gen", generation, "move"]:
-            return MoveRequested(int(generation), Move.decode(value))
+            return MoveRequested(int(generation), decode_reason(value))
         case ["status"]:
             return Ended(Ending.decode(value))
         case ["checkpoint", what, *_]:
@@ -358,7 +358,7 @@ def begin_generation(decision: Decision, newest: Name | None = None) -> Write:
 def request_move(asked: MoveRequested) -> Write:
     """Return the transaction that asks for a move, unless its generation has begun or the job is over."""
     key = f"gen/{asked.generation}/move"
-    return Write({key: asked.move.encode()}, (key, decision_key(asked.generation), STATUS))
+    return Write({key: encode_reason(asked.reason)}, (key, decision_key(asked.generation), STATUS))
 
 
 def request_checkpoint(wanted: CheckpointWanted) -> Write:

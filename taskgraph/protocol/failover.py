@@ -40,7 +40,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import ALONE_S, Ending, status_of_dead
 from taskgraph.protocol.etcd_keys import Write, declare_dead, reports_silent_host
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, HostInventory, SnapshotRange
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Reason
 from taskgraph.protocol.resume import decide
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 
@@ -355,7 +355,7 @@ class Failover:
         self._death_reports = DeathReports(str(sidecar_id))
         self._live_hosts: Counter[Host] = Counter()  # in the order of the decision, with their numbers of live ranks
         self._newly_dead: set[Rank] = set()  # of the newest generation
-        self._moves: dict[Generation, Move] = {}
+        self._moves: dict[Generation, Reason] = {}
         self._has_asked_for_move = False
         self._fenced: Generation = -1
         self._decision_scheduled: Generation = -1
@@ -442,8 +442,8 @@ class Failover:
                     self._on_tombstone(rank, tombstone)
                 case etcd_keys.InventoryPublished(generation, inventory):
                     self._inventories.setdefault(generation, {})[inventory.host] = inventory
-                case etcd_keys.MoveRequested(generation, move):
-                    self._moves[generation] = move
+                case etcd_keys.MoveRequested(generation, reason):
+                    self._moves[generation] = reason
                 case etcd_keys.Decided(decision):
                     self._decided(decision, actions)
                 case etcd_keys.HostSilent(host):
@@ -613,10 +613,10 @@ class Failover:
 
     # ---- the next generation ----
 
-    def ask_move(self, generation: Generation, move: Move) -> FailoverActions:
+    def ask_move(self, generation: Generation, reason: Reason) -> FailoverActions:
         """Ask for a move that ends a generation. The first request counts."""
         self._has_asked_for_move = True
-        return (Transact(etcd_keys.request_move(etcd_keys.MoveRequested(generation + 1, move))),)
+        return (Transact(etcd_keys.request_move(etcd_keys.MoveRequested(generation + 1, reason))),)
 
     def _advance(self, actions: list[FailoverAction]) -> None:
         if self._death_reports.are_pending:
@@ -787,7 +787,7 @@ class Failover:
             placement=self._placement,
             by=str(self._sidecar_id),
             checkpoint=self._checkpoint,
-            move=self._moves.get(before.generation + 1),
+            reason=self._moves.get(before.generation + 1),
         )
         if isinstance(result, Ending):
             return _end_job(before.generation, result)

@@ -12,68 +12,14 @@ the new layout. So a move is safe at any moment, and a death within it is like o
 
 from __future__ import annotations
 
-import json
-import zlib
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
 
 from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Host, Rank
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import Layout, relocate
-from taskgraph.protocol.retries import Retry
-from taskgraph.protocol.strides import Repeat
-from taskgraph.protocol.task_ranges import counted, runs, spread
-
-
-@dataclass(frozen=True, slots=True)
-class Move:
-    """The request for a move.
-
-    Attributes
-    ----------
-    primaries, weights
-        By task: the rank that shall run it, and its work (`taskgraph.protocol.weights.coarse`).
-    why
-        What the user is told of the gain.
-    repeat
-        If this is given, no task moves. The job only goes back, to repeat epochs that have run ahead.
-    lookahead
-        If this is given, no task moves either, and the job goes on with this lookahead.
-    disputed
-        If this is a boundary, no task moves either: the job goes back, because replicas differ there.
-    retry
-        If this is given, no task moves either: the job goes back, because a task has raised an exception.
-    """
-
-    primaries: tuple[Rank, ...]
-    weights: tuple[int, ...]
-    why: str = ""
-    repeat: Repeat | None = None
-    lookahead: int | None = None
-    disputed: Epoch = -1
-    retry: Retry | None = None
-
-    @property
-    def only_goes_back(self) -> bool:
-        """Whether no task is to move."""
-        return self.repeat is not None or self.lookahead is not None or self.disputed >= 0 or self.retry is not None
-
-    def encode(self) -> bytes:
-        """Return the value of the key ``gen/<g>/move``."""
-        fields = counted(self.primaries), counted(self.weights), self.why, self.repeat, self.lookahead, self.disputed
-        return zlib.compress(json.dumps([*fields, self.retry]).encode())
-
-    @classmethod
-    def decode(cls, value: bytes) -> Move:
-        """Read the value of such a key. Raises ValueError if it is invalid."""
-        try:
-            primaries, weights, why, repeat, lookahead, disputed, retry = json.loads(zlib.decompress(value))
-            repeat = Repeat(*map(int, repeat)) if repeat else None
-            lookahead, retry = lookahead and int(lookahead), retry and Retry(*retry)
-            return cls(spread(primaries), spread(weights), str(why), repeat, lookahead, int(disputed), retry)
-        except (TypeError, ValueError, zlib.error) as error:
-            raise ValueError(f"not a move: {value[:80]!r}") from error
+from taskgraph.protocol.reasons import Rebalance
+from taskgraph.protocol.task_ranges import runs, spread
 
 
 def has_snapshot(host: Host, holding: Set[Host]) -> bool:
@@ -91,7 +37,7 @@ def oldest_for_move(safe: Epoch, resumed: Epoch) -> Epoch:
     return max(safe, resumed)
 
 
-def is_ready(move: Move, host_of: Mapping[Rank, Host], holders: Sequence[Set[Host]]) -> bool:
+def is_ready(move: Rebalance, host_of: Mapping[Rank, Host], holders: Sequence[Set[Host]]) -> bool:
     """Return True if every task can go to its rank, given the hosts that hold the snapshot to resume from."""
     wanted = runs(zip(move.primaries, holders, strict=True))
     return all(has_snapshot(host_of[rank], holding) for _, (rank, holding) in wanted)
@@ -99,7 +45,7 @@ def is_ready(move: Move, host_of: Mapping[Rank, Host], holders: Sequence[Set[Hos
 
 def moved(
     before: Layout,
-    move: Move,
+    move: Rebalance,
     host_of: Mapping[Rank, Host],
     holders: Sequence[Set[Host]],
     backups: int,

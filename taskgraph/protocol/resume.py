@@ -30,9 +30,10 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History, current_of, in_current_history, still_true
 from taskgraph.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
-from taskgraph.protocol.moves import Move, is_ready, may_move, moved, oldest_for_move
+from taskgraph.protocol.moves import is_ready, may_move, moved, oldest_for_move
 from taskgraph.protocol.placement import relocate
-from taskgraph.protocol.strides import known_committed
+from taskgraph.protocol.reasons import Disagreement, Reason, Rebalance, ReplayRun, Retry, Shorten
+from taskgraph.protocol.strides import Repeat, known_committed
 from taskgraph.protocol.task_ranges import spread, tasks_of, to_ranges
 
 
@@ -300,7 +301,7 @@ def decide(
     placement: Placement,
     by: str,
     checkpoint: Name | None = None,
-    move: Move | None = None,
+    reason: Reason | None = None,
 ) -> Decision | Ending:
     """Propose the generation after `before`.
 
@@ -316,8 +317,8 @@ def decide(
         The sidecar that decides.
     checkpoint
         The newest complete checkpoint that the sidecar knows, or None.
-    move
-        The move that was asked for, or None.
+    reason
+        Why a rank has asked for this generation, or None.
 
     Returns
     -------
@@ -330,13 +331,12 @@ def decide(
     if found.boundary is None:
         return _lost(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
-    weights = before.weights if move is None else move.weights
-    repeat = before.repeat if move is None or move.repeat is None else move.repeat
-    if move is None or move.only_goes_back or newly_dead or not may_move(found.exit_status):
+    weights = reason.weights if isinstance(reason, Rebalance) else before.weights
+    if not isinstance(reason, Rebalance) or newly_dead or not may_move(found.exit_status):
         layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
     else:
-        found = _for_move(move, found, before, partial(resume, before, live, history, checkpoint))
-        layout = moved(before.layout, move, host_of, found.holders, backups, placement)
+        found = _for_move(reason, found, before, partial(resume, before, live, history, checkpoint))
+        layout = moved(before.layout, reason, host_of, found.holders, backups, placement)
     assert found.boundary is not None
     return Decision(
         generation=before.generation + 1,
@@ -344,10 +344,12 @@ def decide(
         layout=layout,
         weights=weights,
         is_move=not newly_dead,
-        lookahead=move.lookahead if move is not None and move.lookahead else before.lookahead,
-        repeat=repeat,
-        disputed=max(before.disputed, -1 if move is None else move.disputed),
-        retry=before.retry if move is None or move.retry is None else move.retry._replace(boundary=found.boundary),
+        reason=reason,
+        lookahead=reason.lookahead if isinstance(reason, Shorten) else before.lookahead,
+        repeat=reason if isinstance(reason, Repeat) else before.repeat,
+        disputed=max(before.disputed, reason.boundary) if isinstance(reason, Disagreement) else before.disputed,
+        retry=reason._replace(boundary=found.boundary) if isinstance(reason, Retry) else before.retry,
+        recording=reason if isinstance(reason, ReplayRun) else before.recording,
         boundary=found.boundary,
         holders=found.holders,
         rebuild=found.rebuild,
@@ -366,7 +368,7 @@ def decide(
     )
 
 
-def _for_move(move: Move, newest: Resume, before: Decision, below: Callable[[Epoch], Resume]) -> Resume:
+def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable[[Epoch], Resume]) -> Resume:
     """Return the newest boundary at which all tasks can go to their ranks, or else the newest of all."""
     found, oldest = newest, oldest_for_move(newest.safe, before.boundary)
     while found.boundary is not None and found.boundary >= oldest:

@@ -34,10 +34,11 @@ from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.rollback import has_effects
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.rank.account import Account
-from taskgraph.rank.control import report_if_first
 from taskgraph.rank.directory_watch import DirectoryWatch
+from taskgraph.rank.end_requests import report_if_first
 from taskgraph.rank.exit import exit_for_relaunch, exit_now
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.peer_watch import PeerProcessWatch
@@ -122,7 +123,7 @@ class BackgroundThreads:
         self._is_root = site.rank == ROOT
         self._speaks = decision.layout.primary(0) == site.rank
         self._is_pausing = False
-        self._has_main_rank = config.needs.recovers_in_place
+        self._recovers_in_place = config.needs.recovers_in_place
         self.account = Account(config, site, decision, ledger, crowding, self._position)
         sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
         lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
@@ -169,7 +170,7 @@ class BackgroundThreads:
             coordinator=coordinator,
             has_etcd=lambda: self.sidecar.has_etcd,
             position=self._position,
-            reached=partial(shared.rank_status.reached, site.index),
+            reached=self.reached,
             ledger=ledger,
             plan=lambda: gate.plan(),  # the worker sets it later
         )
@@ -206,6 +207,10 @@ class BackgroundThreads:
         """The newest decision that this rank knows of."""
         return self._failover.newest or self._decision
 
+    def reached(self) -> tuple[Epoch, float] | None:
+        """Return the epoch that this rank entered last, and when."""
+        return self._rank_status.reached(self._site.index)
+
     def has_died(self, rank: Rank) -> bool:
         """Return whether a rank is known to be dead."""
         return self._failover.has_died(rank)
@@ -230,14 +235,14 @@ class BackgroundThreads:
         self._speaks = decision.layout.primary(0) == self._site.rank
         self._gate.is_paused = self._is_pausing and self._is_root
         if not decision.is_first:
-            reached = self._rank_status.reached(self._site.index)
+            reached = self.reached()
             self.account.resumed(decision, time.time() if reached is None else reached[1])
-        if self._checkpointing is not None and decision.recording is None:
+        if self._checkpointing is not None and has_effects(decision.recording):
             self._checkpointing.adopted(decision, self._history_up_to(decision))
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""
-        if self._checkpointing is not None and decision.recording is None:
+        if self._checkpointing is not None and has_effects(decision.recording):
             self._checkpointing.restoring(decision, self._history_up_to(decision))
 
     def _history_up_to(self, decision: Decision) -> History:
@@ -254,15 +259,17 @@ class BackgroundThreads:
     def finishing(self) -> None:
         """Record that the last epoch is finished."""
         self.watching.finishing()
-        if self._site.attempt is not None and self._has_main_rank:
+        if self._site.attempt is not None and self._recovers_in_place:
             self._site.attempt.expects_result()
 
-    def save_before_error(self, generation: Generation) -> str | None:
+    def save_before_error(self, ending: Ending, generation: Generation) -> str:
         """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
         if self._checkpointing is None or not self.sidecar.has_etcd:
-            return None
+            return ""
+        if ending.lost and not (ending.is_of_device and self._recovers_in_place):
+            return ""  # the supervisor writes the snapshots, should it give up
         listener = self.listener
-        return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None)
+        return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None) or ""
 
     def end_checkpoints(self, *, finished: bool, was_shut_down: bool = False) -> None:
         """Stop writing checkpoints. If the job has finished, record this in the checkpoint store. Idempotent."""
@@ -274,11 +281,11 @@ class BackgroundThreads:
         """Return the current epoch if this rank shows the progress of the job, else None."""
         if not self._speaks:
             return None
-        reached = self._rank_status.reached(self._site.index)
+        reached = self.reached()
         return self._decision.boundary if reached is None else reached[0]
 
     def _position(self) -> JobPosition:
-        reached = self._rank_status.reached(self._site.index)
+        reached = self.reached()
         if reached is None:
             return replace(self._observer.position(self._decision.boundary), is_in_loop=False)
         return self._observer.position(reached[0])

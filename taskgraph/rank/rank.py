@@ -42,8 +42,10 @@ from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.protocol.strides import stride_length
 from taskgraph.rank.account import open_ledger
+from taskgraph.rank.admission import Admission
 from taskgraph.rank.background import BackgroundThreads, Shared
 from taskgraph.rank.control import RankControl
+from taskgraph.rank.end_requests import EndRequests
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.exit import (
     done_with_job,
@@ -65,6 +67,7 @@ from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.rank.start.skipped_jobs import note_beginning
 from taskgraph.rank.threads.agreement import JobThreads
+from taskgraph.rank.triage import Triage
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
@@ -127,8 +130,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             _wait_for_launcher()
         return exit_without_mpi(refusal.status)
 
-    needs = definition.config.needs
-    needs_threads = not (needs.calls_engine or needs.composes_graphs)  # the tasks of tg.run
+    needs_threads = definition.config.needs.has_task_threads
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
@@ -371,11 +373,10 @@ def _worker(
             communicator, status_line, definition.config.waiting, site.ranks_here, runner, codec, handlers
         )
 
-    def adopted(decision: Decision) -> None:
-        background.adopted(decision)
+    def tell_supervisor(decision: Decision) -> None:
         if site.attempt is not None and decision.is_first:
             note_beginning(site.attempt, site.rank, definition.config, worker.primaries)
-        if site.attempt is not None and definition.uses_devices():
+        if site.attempt is not None and definition.user_tasks is not None and definition.user_tasks.uses_devices():
             site.attempt.uses_devices()
 
     def can_be_replaced() -> bool:
@@ -390,28 +391,30 @@ def _worker(
         return bool(survive) and (has_worked or site.attempt is None)
 
     launched_by = launchers(Process.current())
+    triage = Triage(
+        rank=site.rank,
+        pid=os.getpid(),
+        launcher_gone=lambda: not all(map(alive, launched_by)),
+        loss_of_files=background.directory_watch.ending,
+        can_be_replaced=can_be_replaced,
+    )
+    end = EndRequests(
+        site.rank,
+        background.sidecar,
+        background.listener,
+        observer,
+        abort=partial(end_all_ranks, communicator),
+        must_write=background.must_write,
+    )
     control = RankControl(
         site.rank,
-        sidecar=background.sidecar,
-        listener=background.listener,
-        timeline=background.timeline,
-        observer=observer,
-        abort=partial(end_all_ranks, communicator),
-        reached=partial(shared.rank_status.reached, site.index),
-        restoring=background.restoring,
-        adopted=adopted,
-        launcher_gone=lambda: not all(map(alive, launched_by)),
-        gate=gate,
-        can_be_replaced=can_be_replaced,
-        saves_after_fault=definition.config.needs.recovers_in_place,
-        must_write=background.must_write,
-        save=background.save_before_error,
-        close_account=background.account.close,
-        loss_of_files=background.directory_watch.ending,
-        on_recovered=background.recovered,
-        on_finishing=background.finishing,
-        on_beat=background.account.beat,
-        replay_timeout_s=definition.config.replay_timeout_s,
+        definition.config,
+        background,
+        observer,
+        admission=Admission(site.rank, decision, gate, background),
+        triage=triage,
+        end=end,
+        on_resumed=tell_supervisor,
     )
     if files is not None:
         files.handed_over = handed_over

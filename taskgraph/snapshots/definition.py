@@ -11,7 +11,7 @@ from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
 from taskgraph.protocol.checkpoints import Manifest, inputs_of
 from taskgraph.protocol.placement import Placed
-from taskgraph.protocol.retries import Retry
+from taskgraph.protocol.reasons import ReplayRun
 from taskgraph.protocol.stopping import epoch_at
 from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
@@ -41,12 +41,16 @@ class JobDefinition:
     ----------
     build
         Returns the task with an id. The caller checks that it is a `Task`.
+    user_tasks
+        The services for tasks that the user has written. None: the tasks are ours, take turns within one processor,
+        and send through a mailbox.
     watched
         Tells the sampler what the program does. None: the worker knows that.
     """
 
     codec: ClassVar[type[Codec]] = Codec
     linkages: Mapping[str, Linkage] = {}
+    user_tasks: UserTasks | None = None
     watched: Watched | None = None
 
     def __init__(self, config: Config, build: Callable[[TaskId], object]) -> None:
@@ -75,31 +79,11 @@ class JobDefinition:
     def use_checkpoints(self, checkpoints: Requests) -> None:
         """Take note of where to ask for checkpoints. Called only if the job has any."""
 
-    def audit(self) -> Audit | None:
-        """Return what looks for unprotected state on a rank, or None if the tasks do that themselves."""
-        return None
-
-    def recorder(self) -> ReplayRecorder:
-        """Return what records replays on a rank. Called only in a graph, once one is wanted."""
-        raise NotImplementedError
-
     # ---- the tasks ----
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
         return task
-
-    def device(self) -> Any:
-        """Return what a task gets as `Framework.device`."""
-        raise NotImplementedError
-
-    def uses_devices(self) -> bool:
-        """Return whether the tasks of this process are known to compute on devices."""
-        return False
-
-    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
-        """Build the object that a task asks for by `Framework.replicated`."""
-        raise NotImplementedError
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         """Return a task whose `init` has just returned, together with its protected state."""
@@ -115,6 +99,28 @@ class JobDefinition:
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
         """Take the results of a job that has finished, if it `ProgramNeeds.gathers_results`."""
+
+
+class UserTasks(Protocol):
+    """What the engine needs to run tasks whose `init` and `set_epoch` are user code.
+
+    It offers such tasks collectives and delays, checks their graphs, times them, and retries their exceptions.
+    """
+
+    def audit(self) -> Audit:
+        """Return what looks for unprotected state on a rank."""
+
+    def recorder(self) -> ReplayRecorder:
+        """Return what records replays on a rank. Called only once a replay is wanted."""
+
+    def device(self) -> Any:
+        """Return what a task gets as `Framework.device`."""
+
+    def uses_devices(self) -> bool:
+        """Return whether the tasks of this process are known to compute on devices."""
+
+    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        """Build the object that a task asks for by `Framework.replicated`."""
 
 
 class JoinedRanks(NamedTuple):
@@ -157,7 +163,7 @@ class Board(Protocol):
 class ReplayRecorder(Protocol):
     """Records replays of the tasks of a rank."""
 
-    def wrap(self, replica: Replica, task: Task, failed: Retry | None) -> Task:
+    def wrap(self, replica: Replica, task: Task, failed: ReplayRun | None) -> Task:
         """Return the object whose `set_epoch` is called in place of that of a task, given `Decision.recording`."""
 
     def flush(self) -> None:

@@ -58,7 +58,7 @@ class RankLog(RankLogBase):
         self.file = CsvLog.of_job(config)
         self.series: dict[str, Series] = {}
         self.room = RANK_ROWS
-        self.sorts_names = config.needs.composes_graphs
+        self.sorts_names = config.needs.sorts_log_names
         self._num_tasks = config.num_tasks
         self._all_series: dict[str, Series] = {}
         self._tasks: list[TaskLog] = []

@@ -21,7 +21,8 @@ from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.inventory import SnapshotId
 from taskgraph.protocol.messages import Restore
-from taskgraph.protocol.retries import Retry
+from taskgraph.protocol.reasons import ReplayRun
+from taskgraph.protocol.rollback import has_effects
 from taskgraph.snapshots.definition import JobDefinition, ReplayRecorder
 from taskgraph.snapshots.log import RankLog
 from taskgraph.snapshots.packs import as_piece
@@ -107,6 +108,8 @@ class Replicas:
         Makes channel ends and processors.
     handed_over
         The snapshots that other hosts have sent for the tasks of this rank. Emptied once all are restored.
+    recording
+        Returns `Decision.recording` of the current generation.
 
     Attributes
     ----------
@@ -126,8 +129,8 @@ class Replicas:
         What the tasks have logged.
     next_audit
         The epoch after which `audit` is due.
-    recording, recorder
-        `Decision.recording`, and what records replays; None until one is wanted.
+    recorder
+        What records replays; None until one is wanted.
     """
 
     def __init__(
@@ -137,10 +140,12 @@ class Replicas:
         maker: EndMaker,
         shutdowns: Shutdowns,
         handed_over: dict[TaskId, HandedOver],
+        recording: Callable[[], ReplayRun | None] = lambda: None,
     ) -> None:
         self._definition, self._handed_over = definition, handed_over
         self._runner = runner
         self._maker = maker
+        self._user_tasks = definition.user_tasks
         self._all: dict[TaskId, Replica] = {}
         self.primaries: list[Replica] = []
         self._unbuilt: dict[TaskId, int] = {}  # with the size of the last copy
@@ -150,14 +155,14 @@ class Replicas:
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
         self.bindings: list[Bindings | None] = []
-        self.shutdowns, self.replicated = shutdowns, ReplicatedTable(definition.replicate)
+        self.shutdowns, self.replicated = shutdowns, ReplicatedTable(self._user_tasks)
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
         self.log = RankLog(definition.config)
         self._with_calls: set[CommitCalls] = set()
-        self._audit = definition.audit()
+        self._audit = None if self._user_tasks is None else self._user_tasks.audit()
         self.next_audit: Epoch = sys.maxsize
-        self.recording: Retry | None = None
+        self._recording = recording
         self.recorder: ReplayRecorder | None = None
 
     def __iter__(self) -> Iterator[Replica]:
@@ -244,9 +249,11 @@ class Replicas:
             self._unbuilt[task] = nbytes
 
     def _may_stay_unbuilt(self, task: TaskId, snapshots: RestoreSource) -> bool:
+        if self._user_tasks is None:
+            return False
         config = self._definition.config
-        is_lazy = self._definition.uses_devices() if config.lazy_backups is None else config.lazy_backups
-        if not config.needs.composes_graphs or not (self._generation or is_lazy):
+        is_lazy = self._user_tasks.uses_devices() if config.lazy_backups is None else config.lazy_backups
+        if not (self._generation or is_lazy):
             return False
         # The builder may be as slow as `init`, so it is not asked if the classes of the program's tasks tell.
         sample = next(iter(self), None)
@@ -290,8 +297,9 @@ class Replicas:
         self.replicated.note_primaries(self.primaries)
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
-        if self.recorder is None and (self.recording or self._definition.config.replay_range):
-            self.recorder = self._definition.recorder()
+        is_recorded = self._recording() or self._definition.config.replay_range
+        if is_recorded and self.recorder is None and self._user_tasks is not None:
+            self.recorder = self._user_tasks.recorder()
         self._tasks = [self._wrapped(replica) for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
         self.bindings = [replica.names.bindings for replica in self.primaries]
@@ -302,7 +310,7 @@ class Replicas:
 
     def _wrapped(self, replica: Replica) -> Task:
         task = self._definition.wrap(replica.id, replica.task)
-        return task if self.recorder is None else self.recorder.wrap(replica, task, self.recording)
+        return task if self.recorder is None else self.recorder.wrap(replica, task, self._recording())
 
     def _set_context(self, replica: Replica, context: object) -> None:
         set_context(replica.task, AMBIGUOUS if id(replica.task) in self._shared_tasks else context)
@@ -366,7 +374,7 @@ class Replicas:
             is_primary,
             self.shutdowns.ask,
             self.replicated.find,
-            self._definition.device,
+            (lambda: None) if self._user_tasks is None else self._user_tasks.device,
         )
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
@@ -480,7 +488,7 @@ class Replicas:
         replica = self._all[task]
         if not replica.overrides_committed and not replica.calls:
             return
-        if self.recording is not None:  # the run that resumes from the checkpoint makes these calls
+        if not has_effects(self._recording()):
             return
         self.shutdowns.callback = task, stop
         for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):

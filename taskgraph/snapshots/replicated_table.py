@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.agreement import not_replicated
 from taskgraph.protocol.messages import Restore
+from taskgraph.snapshots.definition import UserTasks
 from taskgraph.snapshots.replica import Replica
-from taskgraph.tasks.framework import FindReplicated, ReplicatedState
+from taskgraph.tasks.framework import ReplicatedState
 
 
 class ReplicatedTable:
-    """The objects by their ids. `make` builds a new one.
+    """The objects by their ids. Only tasks that the user has written ask for any.
 
     Attributes
     ----------
@@ -20,8 +21,8 @@ class ReplicatedTable:
         The objects of the tasks that this rank runs. It may have others for its backups, which no update changes.
     """
 
-    def __init__(self, make: FindReplicated) -> None:
-        self._make = make
+    def __init__(self, user_tasks: UserTasks | None) -> None:
+        self._user_tasks = user_tasks
         self._states: dict[ReplicatedId, ReplicatedState] = {}
         self.in_use: list[ReplicatedId] = []
 
@@ -31,7 +32,8 @@ class ReplicatedTable:
     def find(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
         """Return an object, and build it if this rank has none."""
         if replicated not in self._states:
-            self._states[replicated] = self._make(replicated, build)
+            assert self._user_tasks is not None
+            self._states[replicated] = self._user_tasks.replicate(replicated, build)
         return self._states[replicated]
 
     def clear(self) -> None:

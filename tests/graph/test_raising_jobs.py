@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
+from taskgraph.testing import spmd
 
 ROOT = Path(__file__).parents[2]
 RAISING, RELEASED = ROOT / "tests/programs/raising_graph.py", ROOT / "tests/released"
@@ -89,6 +91,7 @@ def test_one_of_the_tasks_that_fail_leaves_a_replay_with_its_error(mpirun, tmp_p
     [
         ("pass", {}, "the error did not come back"),
         ("die", {}, "the error did not come back"),
+        ("end", {}, "the repeat has ended before the epoch of the error"),
         ("hang", {"replay_timeout_s": 2, "abort_grace_s": 1}, "not finished within replay_timeout_s=2"),
         ("hang", {"replay": 0}, "the work so far is saved"),
     ],
@@ -126,6 +129,24 @@ def test_what_a_retry_cannot_mend_ends_the_job(mpirun, tmp_path, arguments):
     failed = run(mpirun, tmp_path, f"--epochs 18 --then pass {arguments}", retries=3, checkpoint="saved")
     assert failed.status == (3 if "exit" in arguments else 1), failed
     assert "rank 1, task 3" in failed.stderr and "the work so far is saved" in failed.stderr, failed
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("every", ["auto", "5"])
+def test_a_death_and_a_stop_are_handled_while_a_retry_waits(tmp_path, every):
+    env = {"TASKGRAPH_RETRIES": "1", "TASKGRAPH_CHECKPOINT": "saved", "TASKGRAPH_PROTECT_EVERY": every}
+    arguments = ["--epochs", "18", "--pause", "3600"]
+    with spmd.start(RAISING, ranks=3, args=arguments, env=env, cwd=tmp_path, ulfm=True) as job:
+        job.wait_for_line("retry 1 goes back")
+        ranks = job.ranks()
+        os.kill(ranks[0], signal.SIGKILL)
+        job.wait_for_line("takes over")
+        os.kill(ranks[2], signal.SIGUSR1)
+        stopped = job.finish(60)
+    assert "(status 75)" in stopped.stderr, stopped
+    assert (tmp_path / "reached-3-18").read_text() == "."
+    resumed = python(tmp_path, RAISING, TASKGRAPH_CHECKPOINT="saved").stdout
+    assert re.search(r"(?m)^result .*", resumed)[0] in python(tmp_path, RAISING).stdout
 
 
 @pytest.mark.soak

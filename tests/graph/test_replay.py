@@ -3,7 +3,6 @@
 import os
 import random
 import tempfile
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -14,11 +13,9 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 import taskgraph.testing
-from taskgraph.config import Config
 from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
 from taskgraph.protocol.numerics import Library, Numerics
-from taskgraph.protocol.retries import Retry, next_retry
 from taskgraph.tasks.canonical import digest
 
 TASKS, EPOCHS = 4, 8
@@ -190,11 +187,3 @@ def test_a_replay_is_written_to_a_url_and_read_from_there(tmp_path):
 def test_a_request_for_what_the_job_lacks_is_refused(wanted):
     with pytest.raises(tg.UsageError, match=f"replay={wanted!r}"):
         job_of(Ring, replay=wanted)
-
-
-@pytest.mark.parametrize(("epoch", "safe", "is_retried"), [(9, 5, False), (7, 6, False), (9, 6, True)])
-def test_only_a_newer_safe_snapshot_and_another_epoch_renew_the_retries(epoch, safe, is_retried):
-    config, last = Config(name="job", num_tasks=1, retries=2), Retry(0, 7, 0, tries=2, total=4, boundary=5)
-    after = partial(next_retry, Retry(0, epoch, 0), last, safe, is_protected=True)
-    assert after(config) == (Retry(0, epoch, 0, tries=1, total=5) if is_retried else None)
-    assert after(replace(config, checkpoint="saved")).records != is_retried

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 import taskgraph as tg
+from taskgraph.protocol import rollback
 
 TASKS, EPOCHS = 6, 30
 ERRORS = {"memory": MemoryError("no room"), "exit": SystemExit(3), "usage": tg.UsageError("misused")}
@@ -19,9 +20,12 @@ parser.add_argument("--tasks", type=int, nargs="+", default=[3])
 parser.add_argument("--epochs", type=int, nargs="+", default=[])
 parser.add_argument("--where", choices=["set_epoch", "processor", "update", "callback"], default="processor")
 parser.add_argument("--error", choices=ERRORS, default="memory")
-parser.add_argument("--then", choices=["raise", "pass", "hang", "die"], default="raise", help="the second time")
+parser.add_argument("--then", choices=["raise", "pass", "hang", "die", "end"], default="raise", help="the second time")
 parser.add_argument("--unprotected", type=int, help="this task has state that it does not protect")
+parser.add_argument("--pause", type=int, help="seconds before each retry")
 args = parser.parse_args()
+if args.pause:
+    rollback.pause_s = lambda tries: args.pause
 
 
 def reach(where, task, epoch):
@@ -72,6 +76,8 @@ class Node(tg.Task):
         self.x += ctx.rng.random((3, 2)) * self.model["w"] + (0 if received is None else np.cos(received["x"]))
         self.state["sum"] += random.random()
         self.count += ctx.task_id == args.unprotected
+        if args.then == "end" and any(Path().glob("reached-*")):
+            ctx.shutdown()
         ctx.log(sum=self.state["sum"])
         ctx.on_commit(announce, ctx.task_id, ctx.epoch)
         reach("processor", ctx.task_id, ctx.epoch)

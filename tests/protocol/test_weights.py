@@ -9,8 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.protocol.balance import Judge, Report, joined, shortest_sample_s
-from taskgraph.protocol.moves import Move, moved
+from taskgraph.protocol.moves import moved
 from taskgraph.protocol.placement import assign, relocate
+from taskgraph.protocol.reasons import Rebalance, decode_reason, encode_reason
 from taskgraph.protocol.task_ranges import runs
 from taskgraph.protocol.weights import PIECES, TOLERANCE, by_weight, coarse, even_out, heaviest_load
 
@@ -62,7 +63,7 @@ def test_the_tasks_of_a_dead_rank_go_where_there_is_least_work_and_a_snapshot():
 @given(st.lists(st.integers(0, 5), min_size=1, max_size=12), st.integers(0, 2))
 def test_a_move_takes_at_most_two_steps_and_leaves_as_many_backups_on_other_hosts(primaries, backups):
     host_of = dict(enumerate("aabbcc"))
-    layout, move = assign(len(primaries), list(host_of.values()), backups, "buddy"), Move(tuple(primaries), ())
+    layout, move = assign(len(primaries), list(host_of.values()), backups, "buddy"), Rebalance(tuple(primaries), ())
     for _ in range(2):
         holders = [{host_of[rank] for rank in replicas} for replicas in layout.replicas]
         layout = moved(layout, move, host_of, holders, backups, "buddy")
@@ -72,10 +73,10 @@ def test_a_move_takes_at_most_two_steps_and_leaves_as_many_backups_on_other_host
 
 
 def test_a_move_and_a_report_come_back_as_they_were_sent():
-    move = Move((0, 0, 2), (5, 5, 1), "why")
-    assert Move.decode(move.encode()) == move
+    move = Rebalance((0, 0, 2), (5, 5, 1), "why")
+    assert decode_reason(encode_reason(move)) == move
     with pytest.raises(ValueError, match="not a move"):
-        Move.decode(b"junk")
+        decode_reason(b"junk")
     report = Report.decode(joined([Report([3], [0.5], True, 2.0), Report([1], [0.25], False, 1.0)]).encode())
     assert (list(report.tasks), list(report.seconds)) == ([3, 1], [0.5, 0.25])
     assert (report.is_protected, report.setup_s) == (False, 2.0)

@@ -147,6 +147,7 @@ class Checks:
         if self._left_ok or self._ending is not None:
             self.bad("a generation begins after the job has ended", str(decision.generation))
         self._check_checkpoint(decision)
+        self._world.errors.check_decision(decision)
         if decision.is_move and decision.boundary < self.decisions[decision.generation - 1].boundary:
             self.bad("a move goes back behind the start of its generation", str(decision.boundary))
         if decision.is_move and decision.boundary < self._safe:
@@ -219,6 +220,7 @@ class Checks:
     def _ended(self, ending: Ending) -> None:
         self._world.log("etcd: the job ends, status %d %s", ending.status, ending.message)
         self._ending = ending
+        self._world.errors.check_ending(ending)
         if not ending.message and max(self.decisions) not in self._over_in:
             self.bad("the job ends before its newest generation is over", str(max(self.decisions)))
         if ending.message == "false":
@@ -295,6 +297,7 @@ class Checks:
         """Check how far a rank runs ahead."""
         member = rank.member
         assert member.decision is not None
+        self._world.errors.check_epoch(rank)
         ahead = epoch - member.committed
         if ahead > self._plan.lookahead or (ahead > 0 and epoch < member.decision.boundary + AUDITED_EPOCHS):
             self.bad("a rank runs too far ahead", f"rank {rank.number} is in epoch {epoch}, {ahead} ahead")
@@ -355,6 +358,8 @@ class Checks:
 
     def called(self, rank: Rank, task: int, start: int, stop: int) -> None:
         """Check calls of ``committed``."""
+        if self.decisions[rank.member.generation].recording is not None:
+            self.bad("a job that records runs a callback", f"task {task}")
         key = (task, rank.number, rank.member.generation)
         if self._upto.setdefault(key, start) != start:
             self.bad("committed is not called in order", f"task {task}, epoch {start}")

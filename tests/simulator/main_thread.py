@@ -20,13 +20,14 @@ from taskgraph.protocol.history import in_current_history
 from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, Topic, fate
+from taskgraph.protocol.rollback import Failure, FailureDue, has_effects
 from taskgraph.protocol.shared_pieces import WaitingCopies
 from taskgraph.protocol.snapshot_plan import Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
 from tests.simulator.replicas import ReplicaChecks
 from tests.simulator.schedules import Moment
-from tests.simulator.strides import Stride, TaskError
+from tests.simulator.strides import Stride
 
 if TYPE_CHECKING:
     from tests.simulator.world import World
@@ -112,6 +113,7 @@ class MainThreads:
         rank.sent = False
         rank.run += 1
         world.checks.adopted(rank, decision)
+        world.errors.adopt(rank, decision)
         rank.stride = rank.stride or Stride(world, rank)
         rank.stride.adopt(decision)
         held = [slot.id for slot in rank.host.whole()]
@@ -122,7 +124,8 @@ class MainThreads:
         self._listen(rank, rank.member.contacts)
         early, rank.stash = rank.stash, []
         rank.inbox.extendleft(reversed(early))
-        world.checkpoints.adopted(rank, decision)
+        if has_effects(decision.recording):
+            world.checkpoints.adopted(rank, decision)
         world.moves.adopted(rank, decision)
         world.log("rank %d adopts generation %d at boundary %d", rank.number, decision.generation, decision.boundary)
         world.happens(Moment.ADOPT, rank)
@@ -172,6 +175,8 @@ class MainThreads:
 
     def _restore(self, rank: Rank, action: messages.Restore) -> None:
         world = self._world
+        if not world.errors.restoring(rank):
+            return
         committed_called = {}
         state = {}
         for snapshot in action.snapshots:
@@ -275,7 +280,8 @@ class MainThreads:
                 del host.slots[slot.id[:3]]
 
     def _committed(self, rank: Rank, action: messages.CallCommitted) -> None:
-        self._world.checks.called(rank, action.task, action.start, action.stop)
+        if has_effects(rank.rollbacks.recording):
+            self._world.checks.called(rank, action.task, action.start, action.stop)
 
     def _run_epoch(self, rank: Rank, action: messages.RunEpoch) -> None:
         rank.epoch, rank.sent = action.epoch, False
@@ -471,11 +477,13 @@ class MainThreads:
         if rank.stride.is_over:
             return rank.stride.report()
         if not rank.sent:
+            if self._world.now < rank.held_until:
+                return False
             try:
                 if not rank.stride.enters(epoch):
                     return True
-            except TaskError as error:
-                self._fail(rank, error)
+            except FailureDue as due:
+                self._world.errors.fail(rank, due.failure)
                 return True
             rank.sent = True
             rank.activity += 1
@@ -541,6 +549,8 @@ class MainThreads:
         if (garbage and world.rng.random() < 0.5) or (rank.failing and mine):
             self._raise(rank, real=rank.failing and not garbage)
             return
+        if world.errors.interrupts(rank, mine, epoch):
+            return
         beyond = epoch + 1 - world.schedule.epochs
         if beyond > 0 and mine and world.rng.random() < 0.2:
             self._raise(rank, real=False)
@@ -570,21 +580,8 @@ class MainThreads:
 
     def _raise(self, rank: Rank, *, real: bool) -> None:
         """Raise an exception in user code. One that is not real comes from garbage, or from beyond the end."""
-        error = TaskError("real" if real else "false")
-        self._world.log("user code on rank %d raises a %s error", rank.number, error)
-        if rank.stride.lookahead.puts_off(error, None):
-            self.interrupt(rank)
-        else:
-            self._fail(rank, error)
-
-    def _fail(self, rank: Rank, error: TaskError) -> None:
-        """Let the sidecar report an error. etcd refuses the report if its generation is over."""
-        world = self._world
-        assert rank.sidecar is not None
-        absent = etcd_keys.must_be_current(rank.number, rank.member.generation)
-        write = etcd_keys.end_job(Ending(status=1, message=str(error)), absent)
-        world.sidecars.transact(rank.sidecar, write)
-        self.interrupt(rank)
+        ending = Ending(status=1, message="real" if real else "false")
+        self._world.errors.fail(rank, Failure(ending, epoch=rank.epoch))
 
 
 class Arrived(NamedTuple):

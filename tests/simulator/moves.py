@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.member import RankPhase
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Rebalance
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ class Moves:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = random.Random(f"moves {world.schedule.seed}")
-        self._wanted: Move | None = None
+        self._wanted: Rebalance | None = None
         self._requests = 0
 
     def begin(self) -> None:
         """Let the root ask for a random layout."""
         decision, tasks = self._world.newest(), range(self._world.schedule.tasks)
         primaries = [self._rng.choice([decision.layout.primary(task), *decision.live]) for task in tasks]
-        self._wanted = Move(tuple(primaries), tuple(self._rng.randint(1, 9) for _ in tasks))
+        self._wanted = Rebalance(tuple(primaries), tuple(self._rng.randint(1, 9) for _ in tasks))
         self._ask(self._world.ranks[decision.live[0]], decision, self._wanted)
 
     def adopted(self, rank: Rank, decision: Decision) -> None:
@@ -44,7 +44,7 @@ class Moves:
                     self._rng.choice([1.0, 4.0, 10.0]) * self._rng.random(), self._ask, rank, decision, move
                 )
 
-    def _ask(self, root: Rank, decision: Decision, move: Move) -> None:
+    def _ask(self, root: Rank, decision: Decision, move: Rebalance) -> None:
         world = self._world
         is_current = root.runs and root.member.decision is decision and decision.host_of.keys() >= set(move.primaries)
         if is_current and root.member.phase not in (RankPhase.OVER, RankPhase.LEFT) and self._requests < MOST_REQUESTS:

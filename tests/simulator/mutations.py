@@ -27,6 +27,7 @@ from taskgraph.protocol import (
     placement,
     replication,
     resume,
+    rollback,
     shared_pieces,
     snapshot_plan,
     strides,
@@ -216,6 +217,42 @@ MUTATIONS = {
         "a rank listens to the ranks with which it compares replicas",
         {contacts.group_contacts: lambda decision, rank, objects: set()},
         285,
+    ),
+    "pause_s": Mutation("each retry waits longer than the one before", {rollback.pause_s: lambda tries: 1}, 363),
+    "has_tries_left": Mutation(
+        "the number of retries is limited", {rollback.has_tries_left: lambda tries, retries: True}, 362
+    ),
+    "has_progressed": Mutation(
+        "progress renews the retries", {rollback.has_progressed: lambda last, epoch, safe: False}, 361
+    ),
+    "is_other_epoch": Mutation(
+        "failing in the same epoch is no progress", {rollback.is_other_epoch: lambda last, epoch: True}, 2292
+    ),
+    "has_newer_snapshot": Mutation(
+        "progress needs a newer safe snapshot", {rollback.has_newer_snapshot: lambda last, safe: True}, 606
+    ),
+    "may_retry": Mutation(
+        "a rank with unprotected state refuses a retry", {rollback.may_retry: lambda is_protected: True}, 381
+    ),
+    "stays_postponed": Mutation(
+        "a postponed error is dropped when another request wins",
+        {rollback.stays_postponed: lambda epoch, repeat, is_new_attempt: True},
+        1669,
+    ),
+    "has_effects": Mutation(
+        "a job that records runs no callback and writes no checkpoint",
+        {rollback.has_effects: lambda recording: True},
+        365,
+    ),
+    "is_bystander": Mutation(
+        "other tasks that fail do not end a recording",
+        {rollback.is_bystander: lambda recording, task, epoch: False},
+        365,
+    ),
+    "first_error": Mutation(
+        "a job that records ends with its first error",
+        {rollback.first_error: lambda reason, note: ending.Ending(status=1, message=note)},
+        365,
     ),
     "has_pieces": Mutation(
         "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9

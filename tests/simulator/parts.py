@@ -95,6 +95,8 @@ class Rank:
     failing: bool = False
     graphs: Any = None
     stride: Any = None
+    rollbacks: Any = None
+    held_until: float = 0.0
     activity: int = 0
     unusable: SnapshotId | None = None
     waiting: WaitingCopies[Any] = field(default_factory=WaitingCopies)

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 from taskgraph.ids import ReplicatedId
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Disagreement
 
 
 def with_replicas(plan):
@@ -41,5 +41,4 @@ class ReplicaChecks:
         decision = rank.member.decision
         if action.is_repeated or decision.generation:
             self._world.checks.bad("equal replicas disagree", action.why)
-        move = Move(decision.layout.primaries, decision.weights, disputed=action.boundary)
-        rank.stride.ask_move(decision.generation, move)
+        rank.stride.ask_move(decision.generation, Disagreement(action.boundary, action.why))

@@ -12,15 +12,11 @@ from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.messages import Topic
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Reason
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:
     from tests.simulator.world import World
-
-
-class TaskError(Exception):
-    """An error of user code. Its text is "real" if it has to end the job, and "false" if it must not."""
 
 
 class Stride:
@@ -42,7 +38,7 @@ class Stride:
     def __init__(self, world: World, rank: Rank) -> None:
         self._world, self._rank = world, rank
         self.entered = -1
-        self.lookahead = Lookahead(rank.number, rank.member, self, self, self, self)  # type: ignore[arg-type]
+        self.lookahead = Lookahead(rank.number, rank.member, self, self, self, self, rank.rollbacks)  # type: ignore[arg-type]
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation."""
@@ -90,9 +86,9 @@ class Stride:
     def send_control(self, peer: int, topic: Topic, epoch: int, data: bytes) -> None:
         self._world.main.send(self._rank, peer, "halt", (topic, data))
 
-    def ask_move(self, generation: int, move: Move) -> None:
+    def ask_move(self, generation: int, reason: Reason) -> None:
         sidecar = self._rank.sidecar
         assert sidecar is not None
-        self._world.log("rank %d asks for %s", self._rank.number, move.repeat)
-        self._world.stats["repeats asked for"] += 1
-        self._world.sidecars.obey(sidecar, sidecar.failover.ask_move(generation, move))
+        self._world.log("rank %d asks for %s", self._rank.number, reason)
+        self._world.stats[f"{type(reason).__name__} asked for"] += 1
+        self._world.sidecars.obey(sidecar, sidecar.failover.ask_move(generation, reason))

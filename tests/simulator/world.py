@@ -19,6 +19,7 @@ from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.placement import assign
 from tests.simulator.checkpoints import Checkpoints
 from tests.simulator.checks import Checks, Violation
+from tests.simulator.errors import Errors
 from tests.simulator.etcd import Etcd
 from tests.simulator.faults import LEASE, Faults
 from tests.simulator.main_thread import MainThreads
@@ -61,6 +62,7 @@ class World:
         self.checks = Checks(self)
         self.faults = Faults(self)
         self.checkpoints = Checkpoints(self)
+        self.errors = Errors(self)
         self.moves = Moves(self)
         self.pieces = Pieces(self)
         self.sidecars = Sidecars(self)

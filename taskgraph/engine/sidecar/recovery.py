@@ -25,7 +25,7 @@ from taskgraph.protocol.etcd_keys import (
 )
 from taskgraph.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
 from taskgraph.protocol.history import History
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Reason
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import read_inventory
@@ -93,7 +93,7 @@ class Recovery:
         self._writes: deque[Write] = deque()
         self._timers: list[tuple[float, DelayedWork]] = []
         self._reported: deque[tuple[tuple[Rank, ...], Evidence, str, float, RunningCode | None]] = deque()
-        self._moves: deque[tuple[Generation, Move]] = deque()
+        self._moves: deque[tuple[Generation, Reason]] = deque()
         self.has_reported = False
         """Whether `report_dead` was called. A process that has ended stays dead, but a silent host may come back."""
         self._retry_at = 0.0
@@ -113,9 +113,9 @@ class Recovery:
         """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
         return bool(self._reported or self._moves) or self._failover.must_write(generation)
 
-    def ask_move(self, generation: Generation, move: Move) -> None:
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
         """Ask for a move that ends a generation. From any thread. The caller wakes the sidecar."""
-        self._moves.append((generation, move))
+        self._moves.append((generation, reason))
 
     def report_dead(
         self,

@@ -27,7 +27,7 @@ from taskgraph.errors import RunReplaced, RunWiped, TaskgraphError
 from taskgraph.etcd.coordinator import Coordinator, KeyEvent, Reachable, Unreachable
 from taskgraph.ids import Generation, Host, Rank, SidecarId
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Reason
 from taskgraph.protocol.tombstone import Evidence, RunningCode
 from taskgraph.system.processes import clock_of_machine
 from taskgraph.system.rank_status import OVER, RankStatusTable
@@ -284,10 +284,10 @@ class Sidecar:
             self._recovery.report_dead(ranks, evidence, detail, died_at, working)
             self._coordinator.wake()
 
-    def ask_move(self, generation: Generation, move: Move) -> None:
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
         """Ask for a move that ends a generation; from any thread."""
         if self._recovery is not None:
-            self._recovery.ask_move(generation, move)
+            self._recovery.ask_move(generation, reason)
             self._coordinator.wake()
 
     def _has_etcd(self) -> bool:

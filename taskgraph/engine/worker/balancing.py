@@ -19,7 +19,7 @@ from taskgraph.protocol.balance import WAITS_SHARE, CommitWaits, Imbalance, Judg
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.messages import Topic
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Rebalance
 from taskgraph.protocol.tree import tree_place
 from taskgraph.protocol.weights import coarse
 from taskgraph.record.words import duration, percent
@@ -75,7 +75,7 @@ class Balancing:
         self._setup_s = 0.0
         self._moves = 0
         self._has_advised = self._has_explained = False
-        self._move: Move | None = None
+        self._move: Rebalance | None = None
         """The move that the root has planned, until it is made."""
         self._after: Epoch | None = None
         """The root asks for it once a later boundary than this one is safe. None: it has asked, or has no move."""
@@ -175,7 +175,7 @@ class Balancing:
         gain = f"{percent(imbalance.saved_s / imbalance.epoch_s)} of the {duration(imbalance.epoch_s)} of an epoch"
         if self._config.balance and is_protected:
             why = f"rank {imbalance.busiest} had {excess}, and this saves about {gain}"
-            self._move = Move(imbalance.primaries, coarse(imbalance.seconds, len(self._decision.live)), why)
+            self._move = Rebalance(imbalance.primaries, coarse(imbalance.seconds, len(self._decision.live)), why)
             self._judge, self._after, self.due = None, epoch + 1, epoch + 1
         elif not self._has_advised and imbalance.saved_s * imbalance.epochs_left >= _WORTH_A_WORD_S:
             self._has_advised = True

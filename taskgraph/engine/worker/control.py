@@ -9,8 +9,8 @@ from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
-from taskgraph.protocol.moves import Move
-from taskgraph.protocol.retries import Retry
+from taskgraph.protocol.reasons import Disagreement, Reason
+from taskgraph.protocol.rollback import Verdict
 
 NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
@@ -37,21 +37,25 @@ class Control:
     def resumed(self, decision: Decision) -> None:
         """Note that this rank has adopted a generation and restored its state."""
 
-    def fail(
-        self,
-        error: BaseException,
-        task: TaskId | None,
-        epoch: Epoch | None,
-        generation: Generation,
-        retry: Retry | None = None,
-    ) -> None:
-        """Report an error of user code or of the graph. Returns if a failure came first, or the job makes the `retry`.
+    @property
+    def has_etcd(self) -> bool:
+        """Whether a request for a new generation can be answered."""
+        return False
+
+    def ending_of(self, error: BaseException, task: TaskId | None, epoch: Epoch | None) -> Ending | None:
+        """Return how an error would end the job, or None if it does not count. In one process, raise it unchanged."""
+        raise error
+
+    def carry_out(self, verdict: Verdict, generation: Generation) -> None:
+        """Act on the verdict on an error. Returns if the job goes back, or if another failure came first.
 
         Raises
         ------
         JobEnded
         """
-        raise error
+
+    def hold_epochs(self, seconds: float) -> None:
+        """Let no epoch begin for some time."""
 
     def conclude(self, generation: Generation, status: int) -> None:
         """Record that the job is over. Called on the root of the tree, before any rank leaves.
@@ -82,10 +86,10 @@ class Control:
         """Return True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
         return False
 
-    def ask_move(self, generation: Generation, move: Move) -> None:
-        """Ask for a move, or for a repeat. The generation goes on until the move, or a failure, aborts it."""
-        if move.disputed >= 0:  # the job cannot go on without going back
-            raise UsageError(move.why)
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
+        """Ask for a new generation. This one goes on until the request, or a failure, aborts it."""
+        if isinstance(reason, Disagreement):  # the job cannot go on without going back
+            raise UsageError(reason.why)
 
     def beat(self) -> None:
         """Note that some rank has finished an epoch, although this one may have run ahead and wait."""

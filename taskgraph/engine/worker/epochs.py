@@ -26,7 +26,7 @@ from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.long_strides import LongStrides
 from taskgraph.engine.worker.lookahead import Lookahead
 from taskgraph.engine.worker.pacer import Pacer
-from taskgraph.engine.worker.retries import Retries
+from taskgraph.engine.worker.task_errors import TaskErrors
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
 from taskgraph.ids import Epoch, Rank
@@ -69,6 +69,7 @@ class Epochs:
         runner: EpochRunner,
         transport: Transport | None,
         control: Control,
+        errors: TaskErrors,
         snapshots: SnapshotStore,
         copying: Copying,
         inbox: Inbox,
@@ -80,11 +81,11 @@ class Epochs:
         self._transport, self._control, self._snapshots = transport, control, snapshots
         self._copying, self._inbox, self._delays = copying, inbox, delays
         self._committer = copying.committer
-        self.lookahead = Lookahead(rank, member, replicas, runner, transport, control)
-        self.retries = Retries(config, replicas, runner)
+        self.lookahead = Lookahead(rank, member, replicas, runner, transport, control, errors.rollbacks)
+        self._errors = errors
         self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
-        is_timed = definition.config.needs.composes_graphs and bool(config.watch or config.balance)
+        is_timed = definition.user_tasks is not None and bool(config.watch or config.balance)
         self.balancing = Balancing(
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
         )
@@ -282,7 +283,7 @@ class Epochs:
         try:
             self._runner.run()
         except Exception as error:
-            self.retries.run_other_tasks(error)
+            self._errors.run_other_tasks(error)
         self._balance = self._runner.balance
         if replicas.has_delays and self._delays is not None:
             self._balance = (self._balance + self._delays.finish(epoch)) % 2**64

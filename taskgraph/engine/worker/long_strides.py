@@ -15,7 +15,7 @@ from taskgraph.engine.worker.control import Control
 from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Topic
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Shorten
 from taskgraph.protocol.strides import shortened, stride_length
 from taskgraph.protocol.tree import tree_place
 from taskgraph.system.transport import Transport
@@ -87,5 +87,4 @@ class LongStrides:
         if not self._has_asked and stride_length(lookahead) < stride_length(decision.lookahead):
             self._has_asked = True
             self._warn("lookahead", f"the lookahead is reduced to {lookahead}, to keep max_lost_s={self._limit_s:g}")
-            move = Move(decision.layout.primaries, decision.weights, lookahead=lookahead)
-            self._control.ask_move(decision.generation, move)
+            self._control.ask_move(decision.generation, Shorten(lookahead))

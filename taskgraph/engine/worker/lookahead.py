@@ -6,31 +6,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from taskgraph._native.channel import EpochRunner
 from taskgraph.engine.worker.control import Control
-from taskgraph.errors import Interrupted, TransportError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.halting import Halting, RankProgress
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.messages import Send, Topic
-from taskgraph.protocol.moves import Move
-from taskgraph.protocol.strides import Repeat, error_counts
+from taskgraph.protocol.rollback import Rollbacks
+from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.tree import tree_place
 from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.samples import Sample, samples_of
 from taskgraph.system.transport import Transport
-
-
-class EarlyError(NamedTuple):
-    """An error in an epoch that had run ahead. It counts if the job reaches that epoch in lockstep."""
-
-    error: BaseException
-    task: TaskId | None
-    epoch: Epoch
 
 
 class Lookahead:
@@ -42,8 +32,6 @@ class Lookahead:
         The boundary that the tasks of this rank have reached. The worker sets it after each epoch.
     needs_each_epoch
         Whether the worker has to call `before_epoch` and `after_epoch` although no task has asked for the end.
-    error
-        The error that this rank raises when the job has repeated all epochs before it.
     """
 
     def __init__(
@@ -54,12 +42,13 @@ class Lookahead:
         runner: EpochRunner,
         transport: Transport | None,
         control: Control,
+        rollbacks: Rollbacks,
     ) -> None:
         self._rank, self._member, self._replicas = rank, member, replicas
         self._runner, self._transport, self._control = runner, transport, control
         self.reached: Epoch = -1
         self.needs_each_epoch = False
-        self.error: EarlyError | None = None
+        self._rollbacks = rollbacks
         self._at_end: dict[TaskId, dict[str, Sample]] = {}
 
     def adopt(self, decision: Decision) -> None:
@@ -67,14 +56,10 @@ class Lookahead:
         repeat = decision.repeat
         if repeat is not None and repeat.status != NO_END and self._progress == (repeat.until, repeat.until - 1):
             self._at_end = {replica.id: samples_of(replica) for replica in self._replicas.primaries}
-        # Another request or a death may have come first. A real error comes again, and one that the death has caused,
-        # by a value from memory that a restore had overwritten, must not.
-        if self.error is not None and repeat != Repeat(self.error.epoch + 1):
-            self.error = None
         self._decision, self.reached = decision, decision.boundary
         has_tasks = bool(decision.layout.primaries_of(self._rank))
         self.halting = Halting(tree_place(decision.live, self._rank), has_tasks=has_tasks)
-        self.needs_each_epoch = self.error is not None or bool(self._at_end)
+        self.needs_each_epoch = self._rollbacks.postponed is not None or bool(self._at_end)
 
     @property
     def _progress(self) -> RankProgress:
@@ -82,8 +67,7 @@ class Lookahead:
 
     def before_epoch(self, epoch: Epoch) -> bool:
         """Return True if an epoch may begin, and False if the job ends before it. Raise an error that counts now."""
-        if self.error is not None and self.error.epoch == epoch:
-            raise self.error.error
+        self._rollbacks.before_epoch(epoch)
         return epoch < self.halting.limit
 
     def after_epoch(self) -> None:
@@ -104,20 +88,9 @@ class Lookahead:
         """Handle a message of `taskgraph.protocol.halting`."""
         self._execute(self.halting.receive(source, topic, data, self._progress))
 
-    def puts_off(self, error: BaseException, task: TaskId | None) -> bool:
-        """Return True if an error of the running epoch does not count yet. The job then repeats those before it."""
-        epoch = self._runner.entered
-        is_of_epoch = isinstance(error, Exception | SystemExit) and not isinstance(error, TransportError | Interrupted)
-        if not is_of_epoch or error_counts(epoch, self._member.committed):
-            return False
-        self.error = EarlyError(error, task, epoch)
-        self.repeat(Repeat(epoch + 1))
-        return True
-
     def repeat(self, repeat: Repeat) -> None:
         """Ask for a generation that goes back to a snapshot. This one goes on until that aborts it."""
-        decision = self._decision
-        self._control.ask_move(decision.generation, Move(decision.layout.primaries, decision.weights, repeat=repeat))
+        self._control.ask_move(self._decision.generation, repeat)
 
     def _execute(self, actions: Iterable[Send | Repeat]) -> None:
         assert self._transport is not None

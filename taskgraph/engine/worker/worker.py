@@ -26,6 +26,7 @@ from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.job_warnings import JobWarnings
 from taskgraph.engine.worker.rank_messenger import RankMessenger
 from taskgraph.engine.worker.results import ResultExchange
+from taskgraph.engine.worker.task_errors import TaskErrors
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId, tasks_as_text
 from taskgraph.notices import say
@@ -37,7 +38,8 @@ from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.history import History
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
-from taskgraph.protocol.moves import Move
+from taskgraph.protocol.reasons import Disagreement
+from taskgraph.protocol.rollback import Rollbacks
 from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
@@ -110,15 +112,13 @@ class Worker:
             fast_commit=FastCommit,
         )
         codec = definition.codec()
-        self._runner = GraphRunner(codec) if definition.config.needs.composes_graphs else EpochRunner(codec)
+        self._runner = EpochRunner(codec) if definition.user_tasks is None else GraphRunner(codec)
         self._transport: Transport | None = None
         if connect is not None:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
-            self._transport.streams_copies = (
-                definition.config.needs.composes_graphs and self._transport.moves_in_background
-            )
+            self._transport.streams_copies = not config.needs.may_call_mpi and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
         self._delays: Delays | None = None
@@ -128,7 +128,17 @@ class Worker:
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         ends = ChannelEnds(self._runner, self._messenger, self._collectives, self._delays)
-        self._replicas = Replicas(definition, self._runner, ends, Shutdowns(self._warnings.warn), handed_over or {})
+        records = definition.user_tasks is not None and config.checkpoint is not None and config.replay != "off"
+        rollbacks = Rollbacks(decision, retries=0 if definition.user_tasks is None else config.retries, records=records)
+        self._replicas = Replicas(
+            definition,
+            self._runner,
+            ends,
+            Shutdowns(self._warnings.warn),
+            handed_over or {},
+            lambda: rollbacks.recording,
+        )
+        self._errors = TaskErrors(rollbacks, self._member, self._replicas, self._runner, control)
         if self._delays is not None:
             self._delays.replicas = self._replicas
         self._definition = definition
@@ -146,6 +156,7 @@ class Worker:
             self._runner,
             self._transport,
             control,
+            self._errors,
             snapshots,
             copying,
             self._inbox,
@@ -190,11 +201,7 @@ class Worker:
         try:
             return self._run_generations()
         except JobEnded as ended:
-            if (
-                self._definition.config.needs.composes_graphs
-                and ended.ending.task is not None
-                and not ended.ending.lost
-            ):
+            if self._definition.user_tasks is not None and ended.ending.task is not None and not ended.ending.lost:
                 self._settle_calls(max(self._member.committed, ended.ending.epoch or 0))
             raise
         finally:
@@ -267,19 +274,8 @@ class Worker:
 
     def _fail(self, error: BaseException) -> None:
         """End the job because of an error, unless a failure came first or the job goes back."""
-        task, epoch = self.where()
-        lookahead, retries = self._epochs.lookahead, self._epochs.retries
-        early, lookahead.error = lookahead.error, None
-        if early is not None and early.error is error:
-            task, epoch = early.task, early.epoch
-        elif self._decision.recording is None:
-            retries.note(error, task, is_computing=self._inbox.is_computing)
-            if self._decision.lookahead and self._inbox.is_computing and lookahead.puts_off(error, task):
-                return
-        elif retries.is_beside_recording(task):
-            return
         try:
-            self._control.fail(error, task, epoch, self._member.generation, retries.wanted(self._member.safe))
+            self._errors.handle(error, *self.where(), is_computing=self._inbox.is_computing)
         except JobEnded as ended:
             self._pass_on(ended)
             raise
@@ -371,6 +367,7 @@ class Worker:
         """Adopt a decision, and execute the actions of the member until the rank leaves or the generation is over."""
         self._decision = decision
         self._inbox.queue.clear()
+        self._errors.rollbacks.adopt(decision)
         self._epochs.adopt(decision)
         way = self._epochs.composing.way
         self._warnings.adopt(decision)
@@ -454,10 +451,10 @@ class Worker:
         if not self._decision.is_first:
             trace.reached("recovery.adopted")
         began = time.monotonic()
-        calls_init = self._definition.config.needs.composes_graphs
+        calls_init = self._definition.user_tasks is not None
         if calls_init and self._member.generation:
             self._control.restoring(self._decision)
-        self._epochs.retries.adopt(self._decision)
+        self._errors.restoring()
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
         if calls_init:
             self._copying.describe_tasks(self._decision)
@@ -484,9 +481,7 @@ class Worker:
                 "build or from the padding of records"
             )
         say(f"{action.why}. The job goes back to the last state on which they agreed")
-        decision = self._decision
-        move = Move(decision.layout.primaries, decision.weights, action.why, disputed=action.boundary)
-        self._control.ask_move(decision.generation, move)
+        self._control.ask_move(self._member.generation, Disagreement(action.boundary, action.why))
 
     def _purge(self, action: do.Purge) -> None:
         self._snapshots.adopt(self._member.generation, action.history)
@@ -507,6 +502,7 @@ class Worker:
         self._replicas.committed(action.task, action.start, action.stop, self._snapshots)
 
     def _exit(self, action: do.CallExit) -> RankActions:
+        self._errors.rollbacks.before_exit()
         self._control.finishing()
         self._replicas.shutdowns.decided = self._member.exit_status
         if trace.hook is not None:

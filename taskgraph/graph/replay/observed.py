@@ -16,7 +16,7 @@ from taskgraph.graph.replay.file import RecordedEpoch
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group
-from taskgraph.protocol.retries import SET_EPOCH
+from taskgraph.protocol.reasons import SET_EPOCH
 from taskgraph.rank.error_ending import describe_error
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import load_adapters

@@ -15,7 +15,8 @@ from taskgraph.graph.replay.observed import ObservedTask, layout_of, name_of
 from taskgraph.ids import Epoch
 from taskgraph.notices import say
 from taskgraph.protocol.numerics import Numerics
-from taskgraph.protocol.retries import Retry, RetryOver
+from taskgraph.protocol.reasons import ReplayRun
+from taskgraph.protocol.rollback import RecordingOver
 from taskgraph.rank.threads.libraries import loaded_libraries
 from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.snapshots.replica import Replica
@@ -36,7 +37,7 @@ class TaskRecorder:
         self._config, self._jobs = config, jobs
         self._replay: TaskReplay | None = None
 
-    def wrap(self, replica: Replica, task: Task, failed: Retry | None) -> Task:
+    def wrap(self, replica: Replica, task: Task, failed: ReplayRun | None) -> Task:
         """Return the object whose `set_epoch` is called in place of that of a task."""
         if failed is not None:
             self.flush()
@@ -94,7 +95,7 @@ class _RecordedTask(ObservedTask):
     """Records some epochs of a task. If it has `failed`, the job ends after the processor that has raised."""
 
     def __init__(
-        self, replica: Replica, task: Task, recorder: TaskRecorder, epochs: range, failed: Retry | None
+        self, replica: Replica, task: Task, recorder: TaskRecorder, epochs: range, failed: ReplayRun | None
     ) -> None:
         super().__init__(replica, task, VERSION)
         self._recorder, self._epochs, self._failed = recorder, epochs, failed
@@ -120,9 +121,9 @@ class _RecordedTask(ObservedTask):
             if self._is_last and self.seen.is_complete:
                 self._recorder.flush()
         elif self.seen.error:
-            raise RetryOver(self._recorder.write())
+            raise RecordingOver(self._recorder.write())
         elif self.seen.is_complete or processor == self._failed.processor:
-            raise RetryOver(
+            raise RecordingOver(
                 "the error did not come back when its epoch was repeated, so it depends on more than the task's "
                 f"protected state and inputs; retries= lets a job survive a passing error\n{self._recorder.write()}"
             )

@@ -18,6 +18,8 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.rollback import pause_s
+from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
 from taskgraph.protocol.weights import heaviest_load
 from taskgraph.record.curves import newest_as_text
@@ -89,21 +91,23 @@ def failure_event(recovered: Recovered, position: JobPosition, now: float) -> Ev
 
 def _retry(recovered: Recovered, position: JobPosition) -> str:
     """Return the message for a generation that goes back because of an exception. Empty for any other."""
-    retry = recovered.decision.retry
+    retry, recording = recovered.decision.retry, recovered.decision.recording
+    if recording is not None and recovered.before.recording is None:
+        return f"task {recording.task} has failed: the job goes back to {position} to record a replay, and then ends"
     if retry is None or retry == recovered.before.retry:
         return ""
-    if retry.records:
-        return f"task {retry.task} has failed: the job goes back to {position} to record a replay, and then ends"
     error = " ".join(Ending.decode(retry.ending.encode()).describe().split())
     earlier = f" (after {retry.total - retry.tries} for earlier errors)" if retry.total > retry.tries else ""
-    return f"retry {retry.tries}{earlier} goes back to {position}, after {error:.800}"
+    return (
+        f"retry {retry.tries}{earlier} goes back to {position} and waits {pause_s(retry.tries)} s, after {error:.800}"
+    )
 
 
 def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event | None:
     """Return a move as the record has it; its text is the message. None if the decision has only prepared one."""
     if text := _retry(recovered, position):
         return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text)
-    if (repeat := recovered.decision.repeat) is not None:
+    if isinstance(repeat := recovered.decision.reason, Repeat):
         reason = "an error, which may not count" if repeat.status == NO_END else "the epoch that called shutdown"
         text = (
             f"the job goes back to {position}, and repeats up to epoch {repeat.until - 1}: ranks had run past {reason}"
