@@ -203,8 +203,11 @@ def export(url: str, file: Path, paths: Sequence[str], job: str | None, task: in
         write = writer_of(file)
         found = load_checkpoint(*_place_and_job(url, job))
         arrays = arrays_of(found[_task_in(len(found), task)], paths)
-        write(arrays)
-        click.echo(f"{file}: {len(arrays)} arrays from task {task} of {found!r}")
+        left_out = write(arrays)
+        click.echo(f"{file}: {len(arrays) - len(left_out)} arrays from task {task} of {found!r}")
+        if left_out:
+            names = ", ".join(f"{name} ({array.dtype})" for name, array in left_out.items())
+            click.echo(f"{file.suffix} cannot store {names}: export to .npz to include them", err=True)
 
 
 _INCOMPLETE = "incomplete: it has no manifest"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -42,8 +42,11 @@ def _as_array(value: NDArray[Any] | bytes) -> NDArray[Any]:
     return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
 
 
-def writer_of(file: Path) -> Callable[[Arrays], None]:
-    """Return the function that writes a file, by its suffix. Raises UsageError if there is none."""
+def writer_of(file: Path) -> Callable[[Arrays], Arrays]:
+    """Return the function that writes a file, by its suffix. Raises UsageError if there is none.
+
+    That function returns the arrays that it has left out, because the format lacks their dtypes.
+    """
     if file.suffix.lower() == ".npz":
         return partial(_write, _write_npz, file)
     if file.suffix.lower() != ".safetensors":
@@ -53,23 +56,33 @@ def writer_of(file: Path) -> Callable[[Arrays], None]:
     except ImportError:
         raise UsageError(f"{file} needs a library: pip install safetensors, or write an .npz file") from None
 
-    def write(file: Path, arrays: Arrays) -> None:
-        numbers = {name: np.asarray(one, order="C") for name, one in arrays.items() if one.dtype.kind in "biuf"}
-        file.write_bytes(save(numbers))
+    @cache
+    def can_store(dtype: np.dtype[Any]) -> bool:
+        try:
+            save({"": np.zeros(1, dtype)})
+        except Exception:  # both the dtypes and the error depend on the version of the library
+            return False
+        return True
+
+    def write(file: Path, arrays: Arrays) -> Arrays:
+        stored = {name: np.asarray(one, order="C") for name, one in arrays.items() if can_store(one.dtype)}
+        file.write_bytes(save(stored, metadata={"format": "pt"}))  # older versions of transformers require this
+        return {name: one for name, one in arrays.items() if name not in stored}
 
     return partial(_write, write, file)
 
 
-def _write(write: Callable[[Path, Arrays], None], file: Path, arrays: Arrays) -> None:
+def _write(write: Callable[[Path, Arrays], Arrays], file: Path, arrays: Arrays) -> Arrays:
     try:
-        write(file, arrays)
+        return write(file, arrays)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from error
 
 
-def _write_npz(file: Path, arrays: Arrays) -> None:
+def _write_npz(file: Path, arrays: Arrays) -> Arrays:
     """Do the same as `numpy.savez`, which would take a variable called ``file`` for its own argument."""
     with zipfile.ZipFile(file, "w") as archive:
         for name, array in arrays.items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as stream:
                 np.lib.format.write_array(stream, array, allow_pickle=False)
+    return {}

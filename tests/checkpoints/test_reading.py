@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 import torch
 from click.testing import CliRunner
+from safetensors import safe_open
 from safetensors.torch import load_file
 
 import taskgraph as tg
@@ -140,6 +141,23 @@ def test_export_writes_npz_and_safetensors(finished, tmp_path):
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(model.state_dict()), rtol=0, atol=0)
     assert "let its name end in .npz or .safetensors" in command("export", url, tmp_path / "a.csv").output
     assert "no value modl" in command("export", url, tmp_path / "a.npz", "modl").output
+
+
+def test_export_keeps_complex_weights_and_names_what_safetensors_cannot_store(tmp_path):
+    class Spectral(tg.Task):
+        def init(self, framework):
+            self.modes = framework.protect("modes", np.complex64([1j, 2]))
+            self.exact = framework.protect("exact", np.complex128([1j, 2]))
+
+        def set_epoch(self, ctx, epoch):
+            pass
+
+    job = tg.Job("spectral", 1, epochs=1, checkpoint=tmp_path / "saved")
+    job.set_task_builder(lambda task_id: Spectral())
+    assert job.start() == 0
+    assert "cannot store exact (complex128)" in command("export", tmp_path / "saved", tmp_path / "a.safetensors").output
+    with safe_open(tmp_path / "a.safetensors", "pt") as file:
+        assert (file.get_tensor("modes").tolist(), file.metadata()) == ([1j, 2], {"format": "pt"})
 
 
 def test_a_process_without_the_program_reads_it_and_starts_no_mpi(finished, tmp_path):
