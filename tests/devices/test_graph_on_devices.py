@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 GRAPH = """
@@ -48,3 +52,52 @@ def test_tensors_arrive_on_their_device_within_a_rank_between_ranks_and_after_a_
     done = mpirun.run(tmp_path / "graph.py", ranks=3, env=env, ulfm=True, timeout_s=240)
     assert (done.status, "takes over" in done.stderr) == (0, True), done
     assert done.stdout == "[[20.0, 50.0], [20.0, 20.0], [20.0, 30.0], [20.0, 40.0]] True\n", done
+
+
+RECORDED = """
+import os, torch, taskgraph as tg
+if "NO_GPU" not in os.environ:
+    import gpu
+
+class Node(tg.Task):
+    def init(self, framework):
+        self.weights = framework.protect("weights", torch.ones(3, device=tg.device()), copy=False)
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: self.weights.mul_(2))
+
+job = tg.Job("recorded", 1, epochs=3, replay="0:1")
+job.set_task_builder(lambda task_id: Node())
+job.start()
+"""
+
+ENCODED = """
+import torch, gpu
+from taskgraph.graph.values import GraphCodec
+
+GraphCodec().encode(torch.ones(3).to(gpu.OWN))
+print(gpu.counter("unsynchronized_copies").value)
+"""
+
+
+def python(directory, env, *words):
+    command = [sys.executable, *words]
+    return subprocess.run(command, cwd=directory, env=os.environ | env, capture_output=True, text=True, timeout=240)
+
+
+@pytest.mark.torch
+@pytest.mark.skipif(os.environ.get("DEVICE") == "cuda", reason="only the stand-in counts its copies")
+def test_a_tensor_is_sent_only_after_all_streams_of_its_device_have_finished(tmp_path, env):
+    done = python(tmp_path, env, "-c", ENCODED)
+    assert done.stdout == "0\n", done
+
+
+@pytest.mark.torch
+@pytest.mark.soak
+def test_a_replay_from_a_gpu_runs_on_one_and_says_why_it_fails_without(tmp_path, env):
+    (tmp_path / "graph.py").write_text(RECORDED)
+    assert python(tmp_path, env, "graph.py").returncode == 0
+    replay = "-m", "taskgraph", "replay", "replays/recorded/task-0-epoch-1.replay", "graph.py"
+    assert "the same bits" in python(tmp_path, env, *replay).stderr
+    done = python(tmp_path, {"NO_GPU": "", "CUDA_VISIBLE_DEVICES": ""}, *replay)
+    assert done.returncode == 1 and "the job ran this task on a GPU" in done.stderr, done

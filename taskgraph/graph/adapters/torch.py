@@ -18,6 +18,7 @@ _CHUNK = 1 << 22
 
 def reduce(tensor: Any) -> Any:
     """Reduce a tensor for pickle to its own bytes, as an array, which travels outside the pickle."""
+    _wait_for_device(tensor)
     if not _is_plain(tensor):
         return tensor.__reduce_ex__(5)
     order = _order_in_memory(tensor)
@@ -33,7 +34,9 @@ def copy(tensor: Any) -> Any:
     if type(tensor) is not torch.Tensor or not _is_plain(tensor):
         return None
     order = _order_in_memory(tensor)
+    _wait_for_device(tensor)
     dense = tensor.detach().permute(order).clone(memory_format=torch.contiguous_format)
+    _wait_for_device(tensor)  # the receiver may read it on another stream
     return dense.permute(_inverse(order)).detach().requires_grad_(tensor.requires_grad)
 
 
@@ -98,6 +101,12 @@ def packable(tensor: Any, ufunc: np.ufunc) -> tuple[TensorDtype, tuple[int, ...]
     if tensor.is_complex() or tensor.dtype is torch.bool or not tensor.numel():
         return None
     return TensorDtype(tensor.dtype, _device_name(tensor.device)), tuple(_order_in_memory(tensor))
+
+
+def _wait_for_device(tensor: Any) -> None:
+    """Wait for all streams. A copy waits only for the current one, and another may still be computing the tensor."""
+    if not tensor.is_cpu and tensor.device.type == getattr(torch.accelerator.current_accelerator(), "type", None):
+        torch.accelerator.synchronize(tensor.device)
 
 
 def _is_plain(tensor: Any) -> bool:
