@@ -3,19 +3,34 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+import numpy as np
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from taskgraph.state import audit
 from taskgraph.system import thread_variables
 from taskgraph.testing import spmd
 from tests import selection
 
-settings.register_profile("no time limits", deadline=None)  # a busy machine is no failure
-settings.load_profile("no time limits")
+HAS_FIXED_SEEDS = os.environ.get("SEEDS") != "random"
+
+settings.register_profile(
+    "taskgraph",
+    derandomize=HAS_FIXED_SEEDS,
+    database=None,
+    print_blob=True,
+    deadline=None,  # a busy machine is no failure
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("taskgraph")
+if HAS_FIXED_SEEDS:
+    # Hypothesis also draws the literals of whichever modules earlier tests have imported, and has no setting for that.
+    providers._get_local_constants = providers.Constants
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # the idle threads of libraries would spin while other tests wait
 
 
@@ -96,3 +111,11 @@ def no_files_of_other_tests() -> None:
     """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
     audit._read.clear()
     audit._overwritten.clear()
+
+
+@pytest.fixture(autouse=True)
+def seeded_generators() -> None:
+    """Make the global generators independent of the tests that have run before."""
+    if HAS_FIXED_SEEDS:
+        random.seed(0)
+        np.random.seed(0)

@@ -5,8 +5,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "17 3 * * 1"
   workflow_dispatch:
 
 permissions:
@@ -15,10 +13,6 @@ permissions:
 concurrency:
   group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
-
-env:
-  # Changes are tested with pinned packages. The weekly run takes the newest ones, and so finds their deprecations.
-  PIP_CONSTRAINT: ${{ github.event_name != 'schedule' && 'buildsystem/constraints.txt' || '' }}
 
 jobs:
   test:

@@ -8,7 +8,7 @@ import sys
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import taskgraph as tg
@@ -81,7 +81,6 @@ def test_a_sharded_model_may_be_used_before_the_loop(tmp_path):
     survives(tmp_path, source, "step 4", ranks=2, flags=["--torch"])
 
 
-@settings(derandomize=True)
 @given(st.lists(st.integers(0, 20), unique=True))
 def test_ranges_have_the_numbers_that_they_were_made_of(numbers):
     assert numbers_in(ranges_of(numbers)) == numbers

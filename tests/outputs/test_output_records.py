@@ -16,7 +16,7 @@ from taskgraph.outputs.streams import earlier_names
 
 PATHS = st.binary(min_size=1, max_size=12).map(os.fsdecode)
 CHANGES = st.lists(st.builds(Change, st.just("renamed"), st.just(LOOP), st.just("1f"), PATHS, PATHS, st.integers(0)))
-quickly = settings(derandomize=True, max_examples=50, deadline=None)
+quickly = settings(max_examples=50, deadline=None)
 
 
 @quickly

@@ -67,7 +67,7 @@ def compare_replicas(decision, held):
     return [rank for rank, part in parts.items() if part.awaited(0)]
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(jobs())
 def test_contacts_are_mutual_and_suffice_to_compare_replicas(job):
     *decisions, objects = job
@@ -78,7 +78,7 @@ def test_contacts_are_mutual_and_suffice_to_compare_replicas(job):
         assert compare_replicas(decision, held) == []
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(jobs(), st.data())
 def test_a_rank_that_lacks_an_object_is_told_although_it_does_not_listen_to_the_group(job, data):
     _, decision, objects = job
@@ -90,7 +90,7 @@ def test_a_rank_that_lacks_an_object_is_told_although_it_does_not_listen_to_the_
         compare_replicas(decision, held)
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(jobs())
 def test_a_rank_that_was_declared_dead_is_told_by_each_survivor_that_it_listens_to(job):
     before, after, _ = job
@@ -99,7 +99,7 @@ def test_a_rank_that_was_declared_dead_is_told_by_each_survivor_that_it_listens_
             assert gone in to_fence(after, rank, layout_contacts(before, rank))
 
 
-@settings(derandomize=True, deadline=None, max_examples=25)
+@settings(deadline=None, max_examples=25)
 @given(st.integers(2, 16), st.integers(1, 4), st.integers(2, 70), st.integers(0, 1), PLACEMENTS, st.data())
 def test_a_whole_simulated_job_sends_only_to_contacts(hosts, per_host, tasks, backups, placement, data):
     rank = st.integers(0, hosts * per_host - 1)

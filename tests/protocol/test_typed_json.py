@@ -33,7 +33,7 @@ NAMES = st.binary().map(lambda name: name.decode(errors="surrogateescape"))
 SHAPES = st.builds(Shape, NAMES, st.lists(POINTS).map(tuple), st.none() | POINTS, st.lists(st.integers()))
 
 
-@settings(derandomize=True, max_examples=50, deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(SHAPES)
 def test_a_value_is_read_as_it_was_written(shape):
     assert repr(loads(Shape, dumps(shape))) == repr(shape)

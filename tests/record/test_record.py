@@ -16,7 +16,7 @@ from taskgraph.record.model import Event, Point, Times, Variable
 from taskgraph.record.stragglers import find_stragglers
 from tests.records import simulated_record
 
-quickly = settings(max_examples=40, deadline=None, derandomize=True)
+quickly = settings(max_examples=40, deadline=None)
 SMALL = simulated_record(2, seconds=40, failures=1, kind="graph")
 
 

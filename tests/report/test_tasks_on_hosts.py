@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.record.model import RankRecord
@@ -11,7 +11,6 @@ from taskgraph.report.hosts import hosts_of
 RANKS = st.integers(0, 5)
 
 
-@seed(1)
 @given(st.lists(st.tuples(RANKS, RANKS), max_size=20))
 def test_each_backup_names_the_host_that_runs_its_task(primary_and_backup):
     def held(rank, role):

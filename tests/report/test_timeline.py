@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.protocol.pulse import JobPosition
@@ -20,7 +20,6 @@ def timeline(points, *events):
     return TimelinePlot(replace(EMPTY, history=tuple(Point(*point) for point in points), events=events))
 
 
-@seed(1)
 @given(st.lists(st.tuples(st.integers(1, 100), st.integers(0, 50)), min_size=1))
 def test_the_stretches_cover_the_run_and_add_up_to_its_steps(gains):
     times, steps = (list(accumulate(column, initial=0)) for column in zip(*gains, strict=True))

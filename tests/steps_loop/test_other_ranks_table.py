@@ -17,12 +17,12 @@ from taskgraph.steps_loop.other_ranks import slabs
 from taskgraph.steps_loop.other_ranks.differences import InitialDifference, describe
 from taskgraph.steps_loop.other_ranks.table import Claim, Digests, Sort, ValueEvidence, ValueFate, decide
 
-seeded = settings(derandomize=True, max_examples=400)
+thoroughly = settings(max_examples=400)
 digests = st.sampled_from([None, 1, 1, 1, 2, 3])
 ranks = st.integers(1, 5)
 
 
-@seeded
+@thoroughly
 @given(
     old=st.lists(st.tuples(digests, digests), min_size=1, max_size=4),
     now=st.lists(digests, min_size=1, max_size=4),
@@ -79,14 +79,14 @@ def test_no_value_is_decided_by_a_guess(old, now, sort, claim, is_read, drawn, o
             assert sort is not Sort.GENERATOR
 
 
-@seeded
+@thoroughly
 @given(ranks, ranks)
 def test_each_old_rank_is_read_by_one_new_rank(old, new):
     counted = [one for rank in range(new) for one in share_of(rank, old, new)]
     assert sorted(counted) == [*range(old)]
 
 
-@seeded
+@thoroughly
 @given(old=ranks, new=ranks, ghosts=st.integers(0, 2), cells=st.integers(5, 20), axis=st.sampled_from([0, 1, -1]))
 def test_new_slabs_get_each_cell_once_and_from_its_owner(old, new, ghosts, cells, axis):
     whole = np.moveaxis(np.arange((cells + 2 * ghosts) * 3).reshape(-1, 3), 0, axis)
@@ -101,7 +101,7 @@ def test_new_slabs_get_each_cell_once_and_from_its_owner(old, new, ghosts, cells
     assert Split(axis % 2, ghosts) in slabs.fitting_splits(*shapes)
 
 
-@seeded
+@thoroughly
 @given(*[st.lists(st.integers(0, 12), unique=True)] * 2)
 def test_shards_with_any_indices_share_the_right_elements(first, second):
     held, wanted = (slabs.region_of([ranges_of(one)]) for one in (first, second))
@@ -111,7 +111,7 @@ def test_shards_with_any_indices_share_the_right_elements(first, second):
         assert np.array(numbers)[slabs.index_of(shared, region)].tolist() == sorted({*first} & {*second})
 
 
-@seeded
+@thoroughly
 @given(st.integers(1, 300), ranks, st.integers(1, 9), st.integers(1, 40), st.data())
 def test_an_epoch_goes_on_without_a_gap_and_repeats_less_than_a_batch(total, old, batch, samples, data):
     then, now = (Batching(one, -(-total // one), total) for one in (old * batch, samples))

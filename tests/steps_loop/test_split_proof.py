@@ -16,7 +16,7 @@ from taskgraph.state.layouts import Split
 from taskgraph.steps_loop.other_ranks.old_state import Signature
 from taskgraph.steps_loop.other_ranks.proof import InitialArray, SplitFinding, finding_for
 
-seeded = settings(derandomize=True, max_examples=150, deadline=None)
+thoroughly = settings(max_examples=150, deadline=None)
 two_counts = st.lists(st.integers(1, 6), min_size=2, max_size=2, unique=True)
 
 
@@ -57,7 +57,7 @@ def slabs_of(whole, ranks, axis=0):
     return [one.copy() for one in np.array_split(whole, ranks, axis)]
 
 
-@seeded
+@thoroughly
 @given(two_counts, st.integers(0, 1), st.integers(0, 2), st.sampled_from(["neighbors", "zeros", "ones", "edge"]))
 def test_slabs_of_distinct_values_are_proven_however_their_ghost_cells_begin(counts, axis, ghosts, filling):
     whole = np.random.default_rng(0).random((17, 19))

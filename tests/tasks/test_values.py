@@ -88,7 +88,7 @@ def test_every_array_arrives_as_it_is(ranks, recipe):
 def test_every_array_arrives_as_it_is_over_mpi(mpirun, tmp_path):
     many: list[Recipe] = []
 
-    @settings(derandomize=True, database=None, max_examples=400)
+    @settings(database=None, max_examples=400)
     @given(recipe=recipes)
     def collect(recipe):
         many.append(recipe)

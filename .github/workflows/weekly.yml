@@ -1,0 +1,37 @@
+# Look for what the reproducible tests cannot find. Each job varies one thing, so that a failure points to its cause.
+name: weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: random seeds
+            make: test-all SEEDS=random
+          - name: newest packages
+            make: test-all docs PINS=
+          - name: newest packages on the newest Python
+            make: pythons-test PYTHONS=3.14 PINS=
+            python: "3.14"
+          - name: soak
+            make: soak-test
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: ${{ matrix.python || '3.11' }}
+      - run: make ${{ matrix.make }}
