@@ -42,6 +42,7 @@ _SRUN_IN_BLOCKS = re.compile(r"(^| )(-m ?|--distribution[= ])(block|\*)")
 _PASSED_ON = re.compile(
     r"TASKGRAPH_(?!NODE$)\w+|PYTHON\w+|(OMP|OPENBLAS|GOTO|MKL|BLIS|NUMEXPR|NUMBA)_NUM_THREADS|VIRTUAL_ENV"
     rf"|{SUPPLIED}|OPENBLAS_CORETYPE|BLIS_ARCH_TYPE|MKL_CBWR|NPY_(DIS|EN)ABLE_CPU_FEATURES|ATEN_CPU_CAPABILITY"
+    r"|MKL_ENABLE_INSTRUCTIONS|(ONEDNN|DNNL)_MAX_CPU_ISA"
     r"|(AWS|AZURE|FSSPEC)_\w+|GOOGLE_APPLICATION_CREDENTIALS"
     r"|(NCCL|RCCL|GLOO|TORCH|PYTORCH|CUDA|CUBLAS|XLA|JAX|HF)_\w+"
 )
@@ -296,7 +297,7 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
         words += ["--oversubscribe"]
     if launcher.survives_ranks and where.hosts > 1:
         words += _KEEP_SILENT_HOSTS
-        words += ["--prtemca", "plm_slurm_args", _srun(where)] if where.in_slurm else []
+        words += ["--prtemca", "plm_slurm_args", _srun(where, environ)] if where.in_slurm else []
     if where.in_slurm and where.hosts > 1:
         words += _wrapped_daemons(launcher, option_text, environ)
     return words
@@ -336,13 +337,18 @@ def _chooses_components(launcher: Launcher, option_text: str, environ: Mapping[s
     return not is_known or "btl" in option_text or "OMPI_MCA_btl" in environ or components_are_set(prefix, Path.home())
 
 
-def _srun(where: Where) -> str:
+def _srun(where: Where, environ: Mapping[str, str]) -> str:
     """Return the options for srun.
 
     ``--no-kill`` keeps the job when a host fails. After such a loss srun would wait forever for resources that still
     count as in use, unless it gets ``--overlap``.
+
+    The launcher's option overrides its variable, so the variable's value is repeated here. Slurm 23.11 and later set it
+    to ``--external-launcher``, without which the daemons would not get all CPUs and GPUs of their hosts.
     """
-    return "--no-kill --overlap" if where.again else "--no-kill"
+    inherited = environ.get("PRTE_MCA_plm_slurm_args") or environ.get("OMPI_MCA_plm_slurm_args", "")
+    ours = ["--no-kill", "--overlap"] if where.again else ["--no-kill"]
+    return " ".join([*inherited.split(), *ours])
 
 
 def _passed_on(environ: Mapping[str, str]) -> list[str]:

@@ -292,3 +292,10 @@ def test_the_threads_of_a_rank_do_not_share_one_core():
 def test_the_credentials_of_a_store_reach_other_hosts():
     line = launch_line(OPEN_MPI_5, Where(ranks=2, cores=4), [], ["p"], {"AWS_PROFILE": "a", "FSSPEC_S3": "{}"})
     assert " ".join(line).endswith("-x AWS_PROFILE -x FSSPEC_S3 -n 2 p")
+
+
+@pytest.mark.parametrize("variable", ["PRTE_MCA_plm_slurm_args", "OMPI_MCA_plm_slurm_args"])
+def test_the_options_that_slurm_sets_for_the_daemons_are_kept(variable):
+    where = Where(ranks=4, cores=4, hosts=2, in_slurm=True, again=True)
+    line = launch_line(OPEN_MPI_5, where, [], ["p"], {variable: "--external-launcher"})
+    assert line[line.index("plm_slurm_args") + 1] == "--external-launcher --no-kill --overlap"
