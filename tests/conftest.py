@@ -50,7 +50,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 def new_account(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove every variable for threads, from this process and from the jobs that it starts."""
     monkeypatch.setattr("taskgraph.testing.mpirun.ONE_THREAD", {})
-    for name in (*thread_variables.USUAL, "SLURM_CPUS_PER_TASK"):
+    for name in (*thread_variables.USUAL, "SLURM_CPUS_PER_TASK", "SLURM_JOB_CPUS_PER_NODE", "SLURM_CPUS_ON_NODE"):
         monkeypatch.delenv(name, raising=False)
 
 

@@ -18,6 +18,7 @@ from taskgraph.launch.torchrun import as_under_torchrun
 from taskgraph.system import slurm
 from taskgraph.system.launcher import warn_of_lone_tasks
 from taskgraph.system.mpi_version import Mpi, identify
+from taskgraph.system.thread_variables import count_of_environment
 
 IN_CONTAINER = {"PATH": os.path.dirname(sys.executable), "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu07"}
 
@@ -100,6 +101,14 @@ def test_ranks_are_not_bound_to_more_cores_than_the_hardware_threads_of_their_jo
     job = IN_CONTAINER | {"SLURM_TASKS_PER_NODE": "8", "SLURM_CPUS_PER_TASK": "4"}
     assert "--bind-to none" in line(job | {"SLURM_CPUS_ON_NODE": "32"})
     assert "slot:PE=4" in line(job | {"SLURM_CPUS_ON_NODE": "224"})
+
+
+@pytest.mark.parametrize(("ranks", "threads"), [(1, 32), (4, 8), (32, 1), (40, 1)])
+def test_ranks_share_the_cpus_of_a_single_slurm_task(ranks, threads):
+    job = {"SLURM_TASKS_PER_NODE": "1", "SLURM_CPUS_PER_TASK": "32", "SLURM_JOB_CPUS_PER_NODE": "32"}
+    environ = Launch(program=["train"], environ=IN_CONTAINER | job, ranks=ranks).environ_of_ranks
+    assert environ["OMP_NUM_THREADS"] == str(threads)
+    assert count_of_environment(environ, ranks) == threads  # what the ranks then choose
 
 
 def test_a_container_needs_no_scontrol_to_know_its_hosts():

@@ -27,7 +27,7 @@ from taskgraph.system.driver_source import shows_default, shows_run, shows_steps
 from taskgraph.system.launcher import LONE_RANK
 from taskgraph.system.mpi_version import built_with
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
-from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment
+from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 
@@ -250,9 +250,12 @@ class Launch:
         return find_launcher(built_with(), self.environ)
 
     @cached_property
+    def _ranks_on_first_host(self) -> int:
+        return next(iter(self.first.ranks_of.values()))
+
+    @cached_property
     def _threads(self) -> int:
-        counts = (self.environ.get(name, "") for name in ("SLURM_CPUS_PER_TASK", "OMP_NUM_THREADS"))
-        return max(next((int(count) for count in counts if count.isdecimal()), 1), 1)
+        return count_of_slurm(self.environ, self._ranks_on_first_host) or count_in(self.environ.get(OPENMP, "")) or 1
 
     @cached_property
     def _supplied_threads(self) -> int | None:
@@ -263,7 +266,7 @@ class Launch:
             return option
         if self.torch:  # as torchrun does: the other CPUs of a rank are for the workers of its loaders
             return count_cores(os.sched_getaffinity(0)) if max(self.first.ranks_of.values()) == 1 else 1
-        return count_of_environment(self.environ) or 1
+        return count_of_environment(self.environ, self._ranks_on_first_host) or 1
 
     @property
     def environ_of_ranks(self) -> dict[str, str]:
@@ -281,7 +284,8 @@ class Launch:
     def _cpus_per_rank(self, allocation: slurm.Allocation, plan: Plan) -> int | None:
         """Return how many CPUs srun gives each rank. None: all ranks may use all CPUs of the job."""
         if not self.torch:
-            return self._threads if self._threads > 1 else None
+            inherited = count_in(self.environ.get("SLURM_CPUS_PER_TASK", "")) or 1  # srun may take this by itself
+            return self._threads if max(self._threads, inherited) > 1 else None
         if "SLURM_CPUS_PER_TASK" not in self.environ:
             return None
         # The workers of loaders need all CPUs, but srun may take the job's number from the environment. So the ranks

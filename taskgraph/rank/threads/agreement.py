@@ -51,7 +51,7 @@ class JobThreads:
         self._setting = "threads" if self._sets_count else OPENMP
         self._asked = definition.config.threads or self._first(count_of_script())
         self._of_last_launch = self._first(None if self._attempt is None else self._attempt.last_numerics())
-        self._of_environment = self._first(count_of_environment(os.environ))
+        self._of_environment = self._first(count_of_environment(os.environ, 1 if site is None else site.ranks_here))
         self._limit, self._count = ExitStack(), 0
         self._choose(self._of_last_launch)
 
