@@ -12,7 +12,9 @@ from threadpoolctl import threadpool_info, threadpool_limits
 
 import taskgraph as tg
 from taskgraph.protocol.checkpoints import Manifest
+from taskgraph.protocol.numerics import Numerics, differences
 from taskgraph.rank.threads import agreement, script_calls
+from taskgraph.rank.threads.libraries import loaded_libraries
 from taskgraph.system.cores import count_cores
 
 ROOT = Path(__file__).parents[2]
@@ -161,3 +163,19 @@ def test_the_unbound_ranks_of_a_loop_have_one_thread_in_each_launch():
     Path("loop.py").write_text(STEPS)
     done = launch(*TASKGRAPH, "run", "-n", 2, "loop.py", TASKGRAPH_FAULTS="kill rank=1 step=5")
     assert done.stdout.splitlines() == ["threads 1"] * 4
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(
+    ("variable", "older", "library"),
+    [("MKL_ENABLE_INSTRUCTIONS", "SSE4_2", "mkl"), ("ONEDNN_MAX_CPU_ISA", "SSE41", "onednn")],
+)
+def test_the_libraries_within_pytorch_are_compared_too(monkeypatch, variable, older, library):
+    torch = pytest.importorskip("torch")
+    if not torch.backends.cpu.get_cpu_capability().startswith("AVX"):
+        pytest.skip("needs AVX2")
+    new = Numerics(1, loaded_libraries())
+    monkeypatch.setenv(variable, older)
+    found = differences({"on a": new, "on b": Numerics(1, loaded_libraries())}, thread_setting="threads")
+    assert f"torch's {library} uses the kernels" in found[-1]
+    assert f"but {older}" in found[-1]
