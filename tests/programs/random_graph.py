@@ -36,6 +36,7 @@ parser.add_argument("--sleep", type=float, default=0.003, help="seconds that a l
 parser.add_argument("--slow-tasks", type=int, nargs="+", default=[], help="always late, so that balance moves tasks")
 parser.add_argument("--stop-at", type=int, help="task 0 sends itself SIGUSR1 in this epoch")
 parser.add_argument("--floods", action="store_true", help="add values of many arrays, and bursts of delayed values")
+parser.add_argument("--groups", action="store_true", help="use more tasks, in groups with replicated state")
 args = parser.parse_args()
 
 
@@ -91,6 +92,11 @@ class Graph:
         self.end = args.end or ENDS[seed % len(ENDS)]
         self.epochs = args.epochs - rng.randrange(8)
         self.ender = rng.randrange(self.tasks)
+        self.groups = {}
+        if args.groups:
+            self.tasks += rng.randint(1, 7)
+            sizes = [rng.choice([2, rng.randint(2, self.tasks), self.tasks]) for _ in range(rng.randint(1, 3))]
+            self.groups = {f"w{at}": sorted(rng.sample(range(self.tasks), size)) for at, size in enumerate(sizes)}
         self._links = functools.cache(self._drawn)
 
     def _drawn(self, phase):
@@ -105,6 +111,9 @@ class Graph:
             links.append(Link("channel", len(links), rng.choice(DELAYS), (source, destination), LAYERS))
             links += [Link("channel", len(links) + number, 2, (destination, partner)) for number in range(BURST)]
         return links
+
+    def groups_of(self, task):
+        return {name: group for name, group in self.groups.items() if task in group}
 
     def sent_in(self, epoch):
         return self._links(epoch // self.period)
@@ -122,14 +131,17 @@ class Graph:
 
     def plain_loop(self):
         history = [[first(task, self.size) for task in range(self.tasks)]]
+        replicated = {name: first(0, self.size) for name in self.groups}
         for epoch in range(self.epochs):
+            for name, group in self.groups.items():
+                absorb(replicated[name], sum(history[epoch][task] for task in group))
             history.append([])
             for task, x in enumerate(history[epoch]):
                 links = [link for link in self.due_in(epoch) if task in link.receivers]
                 values = [
                     link.received(task, history[epoch - link.delay]) if epoch >= link.delay else None for link in links
                 ]
-                history[-1].append(mixed(x, values))
+                history[-1].append(mixed(x, values + [replicated[name] for name in self.groups_of(task)]))
         return history[-1]
 
 
@@ -145,17 +157,27 @@ def mixed(x, values):
     return (3 * x + 1) % 1_000_003
 
 
+def absorb(replicated, total):
+    replicated[:] = mixed(replicated, [total])
+
+
 class Node(tg.Task):
     def __init__(self, graph):
         self.graph = graph
 
     def init(self, framework):
         self.x = framework.protect("x", first(framework.task_id, self.graph.size))
+        build, groups = functools.partial(first, 0, self.graph.size), self.graph.groups_of(framework.task_id)
+        self.replicated = [framework.replicated(name, build, among=group) for name, group in groups.items()]
 
     def set_epoch(self, ctx, epoch):
         sent = [link for link in self.graph.sent_in(epoch) if ctx.task_id in link.senders]
         due = [link for link in self.graph.due_in(epoch) if ctx.task_id in link.receivers]
         ctx.compose(functools.partial(self.send, sent), outs=[link.ends(ctx, sends=True) for link in sent])
+        for name, group in self.graph.groups_of(ctx.task_id).items():
+            total = ctx.allreduce(name, among=group)
+            ctx.compose(self.contribute, outs=total)
+            ctx.update(absorb, name, total)
         ctx.compose(self.update, ins=[link.ends(ctx, sends=False) for link in due])
 
     def send(self, links, ins, outs):
@@ -167,10 +189,13 @@ class Node(tg.Task):
         for link, out in zip(links, outs, strict=True):
             out.put(link.sent(task, self.x), copy=link.tag % 2 == 0)
 
+    def contribute(self, ins, outs):
+        outs[0].put(self.x)
+
     def update(self, ins, outs):
         if self.graph.end == "several" and self.ctx.epoch > self.graph.epochs and self.ctx.task_id == 0:
             raise ValueError("this epoch is beyond the end of the job, so this error does not count")
-        self.x[:] = mixed(self.x, [channel.get() for channel in ins])
+        self.x[:] = mixed(self.x, [channel.get() for channel in ins] + self.replicated)
         if (status := self.graph.status_asked(self.ctx.task_id, self.ctx.epoch)) is not None:
             self.ctx.shutdown(status)
 
