@@ -28,13 +28,16 @@ from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
+from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
+from taskgraph.system.launcher import Launched
 from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
+from taskgraph.watch.console.reporter import Reporter
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -210,6 +213,18 @@ class Job(BaseJob):
             raise UsageError(f"topology={topology!r} is not a topology: give an object like taskgraph.topology.Ring()")
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
+
+    def _own_progress(self, epochs: int) -> OwnProgress | None:
+        """Return the count for the progress line and ``--hang-timeout``, given the number of finished epochs.
+
+        A ready-made graph overrides this; None means that epochs are counted. Any thread of any rank may call it, even
+        before the tasks are built, so it must neither block nor raise. The line shows the answer of task 0's rank, and
+        the supervisor gets that of the first rank on its machine that runs a task.
+        """
+        return None
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return Reporter(self.config, launched, own_progress=self._own_progress)
 
     def _before_start(self) -> None:
         for call in before_start:

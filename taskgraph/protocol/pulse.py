@@ -56,6 +56,36 @@ class JobPosition:
         return self.where or f"{self.unit} {self.done}" + (f" of {self.name}" if self.name else "")
 
 
+@dataclass(frozen=True, slots=True)
+class OwnProgress:
+    """How far a ready-made graph is by its own count, if its epochs mean nothing to its users.
+
+    Attributes
+    ----------
+    unit
+        What is counted, in the singular, such as ``"step"`` or ``"call"``.
+    done, total
+        How many are finished, and of how many. None: not known.
+    detail
+        Shown after the count, such as ``"pass 2 of 5"``. A change in it also counts as progress.
+    is_timed
+        False while ``--hang-timeout`` should not apply, for example because there is no work to do.
+    """
+
+    unit: str
+    done: int
+    total: int | None = None
+    detail: str = ""
+    is_timed: bool = True
+
+    def __str__(self) -> str:
+        if self.total is None:
+            count = f"{self.done} {self.unit}{'' if self.done == 1 else 's'}"
+        else:
+            count = f"{self.unit} {self.done} of {self.total}"
+        return f"{count}, {self.detail}" if self.detail else count
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pulse:
     """The state of a running job.
@@ -64,6 +94,8 @@ class Pulse:
     ----------
     attempt
         The number of the attempt.
+    own_progress
+        The job's own count, which replaces `position` as the sign of life. None: it has none.
     began_at
         When this attempt began its first step, in seconds since 1970. None: it has not.
     ranks, hosts
@@ -80,6 +112,7 @@ class Pulse:
 
     attempt: int
     position: JobPosition
+    own_progress: OwnProgress | None = None
     began_at: float | None
     tasks: int
     ranks: int

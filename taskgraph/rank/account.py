@@ -17,7 +17,7 @@ from taskgraph.etcd.coordinator import Coordinator
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.placement import workers_among
-from taskgraph.protocol.pulse import JobPosition, Pulse
+from taskgraph.protocol.pulse import JobPosition, OwnProgress, Pulse
 from taskgraph.system.launcher import survives
 
 if TYPE_CHECKING:
@@ -57,6 +57,8 @@ class Account:
         How many ranks share a slot.
     position
         Returns how far the tasks of this rank are.
+    own_progress
+        `Observer.own_progress`.
     """
 
     needs_etcd = False
@@ -69,8 +71,10 @@ class Account:
         ledger: Ledger,
         crowding: int,
         position: Callable[[], JobPosition],
+        own_progress: Callable[[int], OwnProgress | None],
     ) -> None:
         self._config, self._site, self._crowding, self._position = config, site, crowding, position
+        self._own_progress = own_progress
         self.ledger = ledger
         self._lock = threading.Lock()
         self._began_at: float | None = None
@@ -142,6 +146,7 @@ class Account:
         pulse = Pulse(
             attempt=attempt.number,
             position=replace(position, beats=position.beats + self._beats),
+            own_progress=self._own_progress(position.done),
             began_at=self._began_at,
             tasks=config.num_tasks,
             ranks=len(decision.live),

@@ -124,7 +124,7 @@ class BackgroundThreads:
         self._speaks = decision.layout.primary(0) == site.rank
         self._is_pausing = False
         self._recovers_in_place = config.needs.recovers_in_place
-        self.account = Account(config, site, decision, ledger, crowding, self._position)
+        self.account = Account(config, site, decision, ledger, crowding, self._position, observer.own_progress)
         sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
         lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
         self._failover = Failover(

@@ -10,7 +10,7 @@ from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.pulse import JobPosition, OwnProgress
 from taskgraph.record.model import Curve, Event, Record
 from taskgraph.watch.timeline import Recovered
 
@@ -23,6 +23,9 @@ class Observer(Protocol):
 
     def position(self, epochs: Epoch) -> JobPosition:
         """Return how far the job is, if so many epochs are finished. Called on each rank, by any thread."""
+
+    def own_progress(self, epochs: Epoch) -> OwnProgress | None:
+        """Return the same by the job's own count, or None if it has none."""
 
     def progress(self, epochs: Epoch) -> None:
         """Show that so many epochs are finished. Called now and then, by any thread."""

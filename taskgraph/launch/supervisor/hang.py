@@ -42,8 +42,12 @@ class HangWatch:
         """End the attempt if it has stood still for too long. `pulse` is None until it has given one."""
         now = time.monotonic()
         self._still_s, self._looked_at = self._still_s + min(now - self._looked_at, _TICK_S), now
+        seen: object
         if pulse is None or pulse.began_at is None:
             seen, where, more_s = None, "before its first step", self._start_s
+        elif (own := pulse.own_progress) is not None:
+            seen, where = (own, pulse.position.beats, pulse.ranks), f"after {own}"
+            more_s = 0.0 if pulse.position.is_in_loop and own.is_timed else None
         else:
             seen, where = (pulse.position, pulse.ranks), f"in {pulse.position}"
             more_s = 0.0 if pulse.position.is_in_loop else None

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal, TextIO
 
 from taskgraph.ids import Epoch
 from taskgraph.notices import discard_standard_error, notice, write_lines
+from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.record.words import duration, speed
 
 if TYPE_CHECKING:
@@ -110,6 +111,7 @@ class Progress:
         self._lock = threading.Lock()
         self._unit = unit
         self._pace = Rate(unit)
+        self._own: OwnProgress | None = None
         self._bar: Bar | None = None
         self._shown: tuple[Epoch, int | None] | None = None
         self._latest: tuple[Epoch, int | None] = (0, None)
@@ -136,6 +138,13 @@ class Progress:
         finally:
             self._lock.release()
 
+    def update_own(self, own: OwnProgress) -> None:
+        """Like `update`, for a job that counts something other than its epochs."""
+        if own.unit != self._unit:
+            self._unit, self._pace = own.unit, Rate(own.unit)
+        self._own = own
+        self.update(own.done, own.total)
+
     def close(self) -> None:
         """Draw the bar for the last time. Later calls show nothing."""
         if not self._lock.acquire(timeout=1):  # another thread is blocked in a write, so the stream is unusable
@@ -154,13 +163,15 @@ class Progress:
         if self._mode == "bar":
             self._attempt(lambda: self._draw(epoch, epochs))
         elif self._mode == "lines":
-            done = f"{epoch}" if epochs is None else f"{epoch} of {epochs}"
-            figures = [
-                f"{self._where} ({done} done)" if self._where else f"{self._unit} {done}",
-                self._figures(epoch, epochs),
-            ]
+            figures = [self._count(epoch, epochs), self._figures(epoch, epochs)]
             line = (f"{self._name}: " if self._name else "") + ", ".join(filter(None, figures))
             self._attempt(lambda: write_lines(self._stream, [notice(line)]))
+
+    def _count(self, epoch: Epoch, epochs: int | None) -> str:
+        if self._own is not None:
+            return str(self._own)
+        done = f"{epoch}" if epochs is None else f"{epoch} of {epochs}"
+        return f"{self._where} ({done} done)" if self._where else f"{self._unit} {done}"
 
     def _figures(self, epoch: Epoch, epochs: int | None) -> str:
         left = "" if epochs is None else self._pace.left(epochs - epoch)
@@ -171,7 +182,8 @@ class Progress:
             from taskgraph.watch.console.bar import Bar  # rich takes a tenth of a second to import
 
             self._bar = Bar(self._stream)
-        self._bar.draw(self._name, epoch, epochs, self._figures(epoch, epochs))
+        figures = ["" if self._own is None else self._own.detail, self._figures(epoch, epochs)]
+        self._bar.draw(self._name, epoch, epochs, ", ".join(filter(None, figures)))
 
     def _attempt(self, write: Callable[[], None]) -> None:
         """Write if the stream will not block. After an error nothing more is written to it."""

@@ -17,7 +17,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import JobPosition
+from taskgraph.protocol.pulse import JobPosition, OwnProgress
 from taskgraph.protocol.rollback import pause_s
 from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.tombstone import EVIDENCE_TEXT, Tombstone
@@ -195,13 +195,20 @@ class Reporter:
     ----------
     step
         Returns how far a loop program is. None: the job has epochs.
+    own_progress
+        Returns how far a graph is by its own count, given its finished epochs.
     """
 
     def __init__(
-        self, config: Config, launched: Launched | None, step: Callable[[], JobPosition] | None = None
+        self,
+        config: Config,
+        launched: Launched | None,
+        step: Callable[[], JobPosition] | None = None,
+        own_progress: Callable[[Epoch], OwnProgress | None] = lambda epochs: None,
     ) -> None:
         self._config = config
         self._step = step
+        self._own_progress = own_progress
         self._unit = "epoch" if step is None else "step"
         self._mode = _mode(config, launched)
         self._gaps: Callable[[], Sequence[str]] = tuple
@@ -211,8 +218,15 @@ class Reporter:
         """Return how far the job is."""
         return JobPosition("epoch", epochs, self._config.epochs) if self._step is None else self._step()
 
+    def own_progress(self, epochs: Epoch) -> OwnProgress | None:
+        """Return how far the job is by its own count, or None if it has none."""
+        return self._own_progress(epochs)
+
     def progress(self, epochs: Epoch) -> None:
         """Show the progress, if the last time was long enough ago. A program on its way to its loop has none yet."""
+        if (own := self._own_progress(epochs)) is not None:
+            self._progress.update_own(own)
+            return
         at = self.position(epochs)
         if at.is_in_loop or at.done:
             self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
