@@ -24,7 +24,8 @@ def test_groups_and_spares_survive_kills_on_up_to_sixteen_ranks(mpirun, seed):
         "RANKS_PER_HOST": rng.randint(3, 4) if seed % 3 else ranks,
         "PLACEMENT": "dedicated" if seed % 3 == 2 else "buddy",
         "PROTECT_EVERY": rng.choice([1, 3, "auto"]),
-        "FAULTS": "; ".join(f"kill rank={rank} epoch={epoch}" for rank, epoch in kills),
+        # A spare never computes, but it takes part in commits.
+        "FAULTS": "; ".join(f"kill rank={rank} epoch={epoch}+ phase=commit" for rank, epoch in kills),
     }
     env = {f"TASKGRAPH_{name}": str(value) for name, value in options.items()}
     arguments = ["--groups", "--seeds", seed, "--lookaheads", rng.choice([0, 0, 4])]
