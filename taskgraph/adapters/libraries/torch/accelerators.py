@@ -50,9 +50,17 @@ def fault_in(error: BaseException) -> Cause | None:
     return Cause.UNKNOWN if is_of_group or _OF_OTHERS.search(text) else None
 
 
+def accelerator_type() -> str | None:
+    """Return the type of the accelerator that PyTorch was built for, such as ``"cuda"``, or None."""
+    try:
+        return str(torch.accelerator.current_accelerator().type)
+    except (AttributeError, RuntimeError):  # without one, PyTorch 2.6 raises, and later versions return None
+        return None
+
+
 def _devices() -> Any:
     """Return the module of the accelerator, such as `torch.cuda`, or None."""
-    accelerator = torch.accelerator.current_accelerator() if hasattr(torch, "accelerator") else None
+    accelerator = accelerator_type()
     return None if accelerator is None else torch.get_device_module(accelerator)
 
 
@@ -62,7 +70,7 @@ def select_device(local_rank: int) -> Any:
         return torch.device("cpu")
     index = local_rank % torch.accelerator.device_count()
     torch.accelerator.set_device_index(index)
-    return torch.device(torch.accelerator.current_accelerator().type, index)
+    return torch.device(accelerator_type(), index)
 
 
 def uses_devices() -> bool:

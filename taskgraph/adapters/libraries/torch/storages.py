@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from taskgraph.adapters.arrays import DeviceAllocation, RestoredAllocation, selected_device
 from taskgraph.adapters.arrays import device as select_device
+from taskgraph.adapters.libraries.torch.accelerators import accelerator_type
 
 torch: Any = import_module("torch")
 
@@ -74,7 +75,7 @@ class DeviceStorage(DeviceAllocation):
         """Return the storage of a tensor, if that is on a device."""
         if not isinstance(array, torch.Tensor) or array.is_cpu or not is_dense(array):
             return None
-        if array.device.type != getattr(torch.accelerator.current_accelerator(), "type", None):
+        if array.device.type != accelerator_type():
             return None  # XLA, for example, has no memory behind its storages
         storage = array.untyped_storage()
         return cls(storage) if storage.nbytes() else None
