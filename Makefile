@@ -17,6 +17,7 @@
 #     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
 #     lammps-test      LAMMPS from conda-forge; needs micromamba
 #     meep-test        Meep from conda-forge; needs micromamba
+#     oldest-torch-test  the trainer with PyTorch 2.6, NumPy 2.0 and timm from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
 # make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
@@ -116,7 +117,7 @@ torch-test: build $(VENV)/.torch
 
 # A further part is a target that installs its packages and runs its tests, and a name in this list.
 LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test solvers-test lammps-test \
-    meep-test
+    meep-test oldest-torch-test
 .PHONY: $(LIBRARY_TESTS)
 
 libraries-test: $(LIBRARY_TESTS)
@@ -126,9 +127,9 @@ adapters-test: build $(VENV)/.extra-test
 	$(PYTEST) -m '' tests/adapters/test_adapters.py tests/graph/test_reductions.py
 
 training-test: build $(VENV)/.torch
-	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers
+	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers peft
 	$(PYTEST) -m '' tests/adapters/test_steps_libraries.py tests/adapters/test_loaders.py tests/devices
-	python -m pytest tests/libraries/test_finetune.py
+	python -m pytest tests/libraries/test_finetune.py tests/libraries/test_library_recipes.py
 
 outputs-test: build $(VENV)/.extra-test
 	pip install --quiet netCDF4 tensorboard loguru mlflow-skinny sqlalchemy alembic
@@ -143,6 +144,10 @@ science-test: build $(VENV)/.extra-test
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*' \
 	    'neuron==9.0.*' 'mesa==3.3.*' networkx schwimmbad
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa'
+
+oldest-torch-test: build
+	buildsystem/test-with-conda.sh $(VENV)/oldest 'tests/training tests/libraries/test_library_recipes.py' \
+	    python=3.11 openmpi 'pytorch=2.6.*=cpu*' numpy=2.0 timm scikit-learn
 
 conda-test: build
 	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py tests/adapters/test_arrays_on_other_ranks.py' \

@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from taskgraph.state.register import Marker, register, register_global, scratch
     from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
     from taskgraph.tasks.channel import InboundChannel, OutboundChannel
-    from taskgraph.tasks.collective import CollectiveChannel
+    from taskgraph.tasks.collective import ABSENT, CollectiveChannel
     from taskgraph.tasks.context import Context
     from taskgraph.tasks.framework import Framework
     from taskgraph.tasks.task import Task
     from taskgraph.training.trainer import Trainer
 
 __all__ = [
+    "ABSENT",
     "CollectiveChannel",
     "Comm",
     "Context",
@@ -83,7 +84,7 @@ _LOADED_AT_ONCE = {
     "taskgraph.outputs.at_import": (),  # it records what the script does to files from now on
     "taskgraph.graph.topology": ("topology",),
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
-    "taskgraph.tasks.collective": ("CollectiveChannel",),
+    "taskgraph.tasks.collective": ("ABSENT", "CollectiveChannel"),
     "taskgraph.tasks.context": ("Context",),
     "taskgraph.tasks.framework": ("Framework",),
     "taskgraph.tasks.task": ("Task",),

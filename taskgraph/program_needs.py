@@ -31,6 +31,8 @@ class ProgramNeeds:
     saves_process
         Whether a snapshot holds a running function, with its environment and a summary of its source. Such a program
         rehearses its own restores.
+    redivides_state
+        Whether the tasks can take their state from a checkpoint with another number of tasks, if the user accepts that.
     """
 
     recovers_in_place: bool = True
@@ -41,6 +43,7 @@ class ProgramNeeds:
     gathers_results: bool = False
     sorts_log_names: bool = False
     saves_process: bool = True
+    redivides_state: bool = False
 
 
 OF_GRAPHS = ProgramNeeds(may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False)

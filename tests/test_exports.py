@@ -11,6 +11,7 @@ import pytest
 import taskgraph
 
 PUBLIC = {
+    "ABSENT",
     "CollectiveChannel",
     "Comm",
     "Context",

@@ -264,10 +264,9 @@ def test_our_adapters_use_only_what_is_public():
     ]
 
 
-def test_the_trainer_uses_only_what_is_public():
-    used = {pair for path in (PACKAGE / "training").glob("*.py") for pair in named(path)}
-    ours = {name for module, name in used if module.startswith("taskgraph") and ".training." not in module}
-    assert ours - set(taskgraph.__all__) == {"from_environment"}  # to let a variable override its default
+def test_the_engine_does_not_know_the_trainer():
+    users = {module for module, others in imports().items() if any(".training." in other for other in others)}
+    assert {module for module in users if ".training." not in module} == {"taskgraph"}
 
 
 def test_each_library_on_the_page_has_an_adapter():

@@ -33,7 +33,8 @@ def examples_of_docstrings():
 
 
 BLOCKS = [*(block for page in PAGES for block in blocks(page)), *examples_of_docstrings()]
-PROGRAMS = [block for block in BLOCKS if block.language == "python"]
+PROGRAMS = [block for block in BLOCKS if block.language == "python" and block.page != "recipes.md"]
+"""The recipes are run by tests/training/test_plain_loops.py, which imports PyTorch only once."""
 
 PRELUDE = "import time\nimport numpy as np\nimport taskgraph as tg\n"
 FIT = """
@@ -221,6 +222,13 @@ u, exchange = np.zeros(3), np.sin
 BLOCK
 assert step == 999
 """,
+    "api.md: trainer = tg.Trainer(model, optimizer, data, loss, batch_size=64, tasks=8, passes=5)": """
+import torch
+model, data, loss = torch.nn.Linear(2, 1), torch.ones(200, 2), lambda model, x: model(x).square().mean()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+BLOCK
+assert status == 0 and trainer.metrics["loss"] < 1e-6
+""",
     "api.md: timers = tg.scratch({})": "BLOCK\nassert timers == {}",
 }
 
@@ -300,7 +308,7 @@ def test_the_reference_has_each_name_with_its_parameters_and_members_without_sph
     for name, shown, text in (entry.groups() for entry in entries):
         public = getattr(tg, name)
         if shown is None:
-            source = inspect.getsource(public)
+            source = inspect.getsource(type(public) if public is tg.ABSENT else public)
             members = set(re.findall(r"`(\w+)`", text)) - {"comm"}
             assert not [one for one in members if one not in dir(public) and f"self.{one}" not in source], name
             continue

@@ -33,7 +33,7 @@ from bisect import bisect_left
 
 from taskgraph.errors import GraphError
 from taskgraph.ids import tasks_as_text
-from taskgraph.tasks.collective import checked_items
+from taskgraph.tasks.collective import ABSENT, checked_items
 from taskgraph.tasks.leaves import Mismatch
 from taskgraph.tasks.pieces import MIXED, Announcement, Outline, OwnRows
 
@@ -134,6 +134,8 @@ cdef class TreeCollective(Collective):
 
     cdef int give(self, task, object value, bint copy) except -1:
         cdef Hold hold = OWNED if copy else SHARED
+        if value is ABSENT and self.id.op:
+            return self.arrive(self.leaves[task], value, OWNED, False)
         if self.scatters:
             value = checked_items(self.id, task, value)
         if self.combiner is not None and copy and is_dense(value):
@@ -168,6 +170,11 @@ cdef class TreeCollective(Collective):
             if other is None:
                 break
             waiting, other.value, part.parent.first = other.value, None, None
+            if (waiting is ABSENT or value is ABSENT) and type(waiting) is not Outline and type(value) is not Outline:
+                if value is ABSENT:
+                    value, hold = waiting, other.hold
+                part, was_sent = part.parent, False
+                continue
             if other.start < part.start:
                 value = self.combine(other, waiting, other.hold, part, value, hold)
             else:
@@ -253,7 +260,7 @@ cdef class TreeCollective(Collective):
         """Give the tasks of this rank their result."""
         if self.combiner is not None and self.id.op != "sum":
             value = self.best_tuples(value)
-        if not self.scatters:
+        if not self.scatters or value is ABSENT:
             return self.deliver(value, hold, self.reader_keys)
         for task, key in zip(self.plan.readers, self.reader_keys):     # a row is a view, so its task gets a copy
             self.deliver(value[bisect_left(self.id.group, task)], SHARED, [key])

@@ -10,6 +10,8 @@ LINKAGES = "its linkages"
 """The key of the linkages."""
 VERSION_KEY = "the version of its digests"
 """Checkpoints without this key have version 1, or 0 if they lack the linkages too."""
+POSITION = "its position"
+"""The key of how many jobs of its name the program had started. That does not count as a difference."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
 
@@ -24,7 +26,7 @@ class TaskBeginning(dict[str, int]):
 
 def without_files(began: Mapping[str, int]) -> dict[str, int]:
     """Return the digests that decide whether two tasks began alike."""
-    return {key: digest for key, digest in began.items() if not key.startswith(FILE)}
+    return {key: digest for key, digest in began.items() if not key.startswith(FILE) and key != POSITION}
 
 
 def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> list[str]:

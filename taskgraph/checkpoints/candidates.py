@@ -193,13 +193,16 @@ def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
 
 
 def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
+    if config.needs.redivides_state and config.resume == "changed":
+        return True
     return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
 
 
 def _misfit(manifest: Manifest, config: Config) -> str | None:
     """Return a difference that the user cannot accept with ``resume="changed"``, if there is one."""
     if not _has_usable_tasks(manifest, config):
-        return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}"
+        remedy = " (resume='changed' accepts that)" if config.needs.redivides_state else ""
+        return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}{remedy}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"
     return None

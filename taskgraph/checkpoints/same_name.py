@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -35,6 +35,15 @@ _LONGEST = 50
 class _Finished(NamedTuple):
     number: int
     epochs: int | None
+
+
+class SavedJob(NamedTuple):
+    """The newest checkpoint of the job with a number, and how its first task began."""
+
+    number: int
+    manifest: Manifest
+    is_finished: bool
+    began: Mapping[str, int]
 
 
 @dataclass(slots=True)
@@ -86,7 +95,7 @@ class JobNumber:
     @property
     def config(self) -> Config:
         """The options of the job, with the number in its name."""
-        name = self._name(self._number)
+        name = self.name(self._number)
         return self._given if name == self._given.name else replace(self._given, name=name)
 
     def finish(self) -> None:
@@ -110,8 +119,7 @@ class JobNumber:
                 own = beginning_of(task)
                 equal = {number for number in equal if self._began_with(own, number, manifests[number], task)}
         equal = conclude(equal, lambda each: set.intersection(*each))
-        self._number = choose_number(self._position, equal, existing, self._used)
-        self._jobs.surveys.pop(self._number, None)
+        self.take(choose_number(self._position, equal, existing, self._used))
         if not equal and self._position in self._used and self._position in (manifests or ()) and not share.start:
             log.warning(
                 "job %r starts from the beginning as %r: its tasks have other initial values than those of the "
@@ -122,14 +130,31 @@ class JobNumber:
             )
         return self.config
 
-    def _candidates(self) -> tuple[set[int], dict[int, Manifest] | None]:
-        """Return the numbers that have checkpoints, and the newest of each to compare with. None: there is no need."""
+    def take(self, number: int) -> Config:
+        """Give the job a number, and return `config`."""
+        self._number = number
+        self._jobs.surveys.pop(number, None)
+        return self.config
+
+    def saved_jobs(self) -> Iterator[SavedJob]:
+        """Yield the jobs whose checkpoints this one may take, for a job that chooses by its own rules."""
+        for number in sorted(self._numbers()[1]):
+            if (survey := self._survey(number)) is not None and survey.complete:
+                newest = in_order(survey.complete, frozenset())[0]
+                yield SavedJob(number, newest, newest.origin in survey.finished, self._beginning(number, newest, 0))
+
+    def _numbers(self) -> tuple[set[int], set[int]]:
+        """Return the numbers that have checkpoints, and those of them that no finished job of this run holds."""
         existing = set[int]()
         with suppress(TaskgraphError):  # the job says what is wrong with the store
             store = self._store(1)
             pattern = re.compile(re.escape(self._given.name[:_LONGEST]) + r"\.job([1-9][0-9]*)")
             existing = {1, *(int(one[1]) for one in map(pattern.fullmatch, ask(store, store.other_jobs)) if one)}
-        free = existing - {one.number for one in self._jobs.in_the_way_of(self._given.epochs)}
+        return existing, existing - {one.number for one in self._jobs.in_the_way_of(self._given.epochs)}
+
+    def _candidates(self) -> tuple[set[int], dict[int, Manifest] | None]:
+        """Return the numbers that have checkpoints, and the newest of each to compare with. None: there is no need."""
+        existing, free = self._numbers()
         if free <= {self._position} - self._used:
             return existing, None
         newest, resumable = {}, set()
@@ -153,21 +178,24 @@ class JobNumber:
 
     def _began_with(self, own: Mapping[str, int], number: int, manifest: Manifest, task: TaskId) -> bool:
         """Return whether a task of a checkpoint began as this one. Earlier releases have left only the position."""
+        saved = self._beginning(number, manifest, task)
+        return not differences(own, saved) if saved else number == self._position
 
+    def _beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:
         def read(store: CheckpointStore) -> Mapping[str, int]:
             with store.open_task(manifest, task) as reader:
                 return dict(reader.head.began)
 
         with suppress(TaskgraphError):
             store = self._store(number)
-            if saved := ask(store, partial(read, store)):
-                return not differences(own, saved)
-        return number == self._position
+            return ask(store, partial(read, store))
+        return {}
 
-    def _name(self, number: int) -> str:
+    def name(self, number: int) -> str:
+        """Return the name of the job with a number."""
         return self._given.name if number == 1 else f"{self._given.name[:_LONGEST]}.job{number}"
 
     def _store(self, number: int) -> CheckpointStore:
         assert self._given.checkpoint is not None
         trusting = self._given.resume == "require"
-        return CheckpointStore(self._given.checkpoint, self._name(number), trusting=trusting, patience_s=0)
+        return CheckpointStore(self._given.checkpoint, self.name(number), trusting=trusting, patience_s=0)

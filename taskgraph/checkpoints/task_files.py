@@ -188,6 +188,8 @@ class CheckpointReader:
         UsageError
             The task protects other state than the checkpoint contains.
         """
+        if replica.read_checkpoint is not None:
+            return replica.read_checkpoint(replica, self._store, self._store.patiently(lambda: self._manifest_of(name)))
         head, strings = self._store.patiently(lambda: self._read(name, replica))
         if WAITING not in head.parts:
             strings.insert(len(replica.state) - len(replica.arrays), bytearray())
@@ -211,13 +213,17 @@ class CheckpointReader:
                 few(differing),
             )
 
-    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
-        """Fill the arrays of a task. Return the head of its file, and the other parts."""
+    def _manifest_of(self, name: Name) -> Manifest:
         if self._manifest is None or self._manifest.name != name:
             self._manifest = self._store.manifest(name)
         if self._manifest is None:
             raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} has no manifest any more")
-        with self._store.open_task(self._manifest, template_of(replica.id, self._manifest.num_tasks)) as reader:
+        return self._manifest
+
+    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
+        """Fill the arrays of a task. Return the head of its file, and the other parts."""
+        manifest = self._manifest_of(name)
+        with self._store.open_task(manifest, template_of(replica.id, manifest.num_tasks)) as reader:
             head = reader.head
             _compare(name, replica, head)
             if head.began and not self._has_warned:
@@ -228,7 +234,7 @@ class CheckpointReader:
             if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")
             if replica.framework.parts is not None:
-                self._expect(replica.framework.parts, self._manifest, head)
+                self._expect(replica.framework.parts, manifest, head)
             strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
             reader.fill([*arrays, *strings])
         return head, strings

@@ -233,16 +233,16 @@ class Job(BaseJob):
         _started.append(self.config.name)
 
     def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
-        self._encoded, self._results, self._is_main, self._number = None, None, False, None
-        return _GraphDefinition(self, build)
+        return GraphDefinition(self, build)
 
 
-class _GraphDefinition(JobDefinition):
+class GraphDefinition(JobDefinition):
     """One run of a `Job`, as the engine sees it. It is also its own `UserTasks`."""
 
     codec = GraphCodec
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
+        job._encoded, job._results, job._is_main, job._number = None, None, False, None
         config = job.config
         super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
         self._job, self.linkages = job, dict(job._linkages)

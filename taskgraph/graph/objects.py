@@ -89,9 +89,13 @@ class ObjectState(LoopState):
 
     def from_parts(self, parts: Sequence[Stored]) -> None:
         """Restore what `to_parts` has returned."""
+        self.restore(self.packed(parts), needs_all=True)
+
+    @staticmethod
+    def packed(parts: Sequence[Stored]) -> Packed:
+        """Return what `to_parts` has returned in the form that `load` takes."""
         pickled, large = from_parts(parts)
-        views = (np.frombuffer(memoryview(part).toreadonly(), np.uint8) for part in large)
-        self.restore(Packed(pickled, tuple(views)), needs_all=True)
+        return Packed(pickled, tuple(np.frombuffer(memoryview(part).toreadonly(), np.uint8) for part in large))
 
     def _shared_among(self, large: Sequence[Large], names: Set[str]) -> list[int]:
         """Return the indices of the large values that belong to the objects with these names.

@@ -55,6 +55,9 @@ class Replica:
         The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
     began
         A checksum of each attribute after `init`, for checkpoints.
+    read_checkpoint
+        Set for a task that reads checkpoints by itself. Takes the replica, the store and a manifest, and returns the
+        epoch up to which ``committed`` had been called.
     """
 
     id: TaskId
@@ -75,6 +78,7 @@ class Replica:
     log: TaskLog = field(init=False)
     since: Epoch = field(default=0)
     began: Mapping[str, int] = field(default_factory=dict)
+    read_checkpoint: Callable[..., Epoch] | None = field(init=False, default=None)
 
     @property
     def has_only_arrays(self) -> bool:
@@ -163,8 +167,12 @@ class Replica:
                 saved.load(bytes(data))
             else:
                 saved.load(parts_of_objects(data, more))
-        log, rest = split_log(bytes(calls))
-        self.log.load(log)
-        self.calls.load(self.in_flight.load(rest), calls_done)
+        self.load_pending(calls, calls_done)
         if self.framework.parts is not None:
             self.framework.parts.load(more, from_file)
+
+    def load_pending(self, part: Stored, calls_done: int) -> None:
+        """Restore what `pending` has returned."""
+        log, rest = split_log(bytes(part))
+        self.log.load(log)
+        self.calls.load(self.in_flight.load(rest), calls_done)

@@ -11,6 +11,8 @@ from taskgraph.system.launcher import local_rank_in
 
 _selected: dict[str, Any] = {}
 """The devices that the program has asked for, by library."""
+_adopted: dict[str, int] = {}
+"""The numbers of those that the program has chosen by itself."""
 
 
 def device(library: str | None = None) -> Any:
@@ -44,8 +46,14 @@ def device(library: str | None = None) -> Any:
             f"tg.device({'' if library is None else repr(library)}) needs a library with devices, and the program has "
             f"imported {' and '.join(imported) or 'none'}: import the one that you use first"
         )
-    _selected[library] = libraries.select_device[library](local_rank_in(os.environ))
+    _selected[library] = libraries.select_device[library](_adopted.get(library, local_rank_in(os.environ)))
     return _selected[library]
+
+
+def adopt(library: str, number: int) -> None:
+    """Make the device with some number that of this process, because the program has put its state there."""
+    _adopted[library] = number
+    device(library)
 
 
 def selected_device(library: str) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
 from functools import lru_cache
 from typing import Any, Literal, Protocol, TypeAlias
 
@@ -21,6 +22,16 @@ _SAME_AS = {
     "max": (max, np.maximum, np.max),
     "min": (min, np.minimum, np.min),
 }
+
+
+class Absent(Enum):
+    """The type of `ABSENT`."""
+
+    ABSENT = 0
+
+
+ABSENT = Absent.ABSENT
+"""Put this into a reduction to contribute nothing. Unlike an array of zeros, it costs no copy and no addition."""
 
 
 class CollectiveChannel(Protocol):

@@ -1,4 +1,5 @@
-"""A data-parallel trainer for PyTorch, written as an ordinary graph program.
+"""A data-parallel trainer for PyTorch: a ready-made graph.
 
-It may import the public classes of graphs. Read `learner.py` first.
+It may import `graph` and the layers below it. Read `learner.py` first. It composes a step, which `process.py`
+computes. `definition.py` connects both to the engine.
 """

@@ -1,230 +1,216 @@
-"""The task of the trainer: one micro-batch in each step, and one slice of the optimizer."""
+"""The task of the trainer: one micro-batch in each step, and one slice of the optimizer.
+
+An epoch of the graph is one step::
+
+    differentiate --(sums)--> receive --(totals)--> step --(changes)--> update of the model
+                                                                        evaluate --(scores)--> update
+
+A step composes only the collectives that it needs.
+"""
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils._pytree import tree_map
 
-from taskgraph.errors import UsageError
+from taskgraph.tasks.collective import ABSENT
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
-from taskgraph.training.batches import BatchPlan
-from taskgraph.training.flat import FlatGradient
-from taskgraph.training.optimizers import apply_rows, initial_states, squared_norm, step_row, step_whole
+from taskgraph.training.audit import TrainerAudit
+from taskgraph.training.batches import BatchPlan, Indices
+from taskgraph.training.buffers import pack
+from taskgraph.training.evaluation import Scores
+from taskgraph.training.handover import Handover
+from taskgraph.training.loading import load, seed_micro_batch
+from taskgraph.training.losses import Divisors, advice_on_weights, checked_loss, divisors_of, split_weight
+from taskgraph.training.process import Totals, TrainingProcess
+from taskgraph.training.saved import SavedTraining
+from taskgraph.training.slices import Slices, address, cut_row
 
-
-@dataclass
-class Training:
-    """The replicated state. The model has the buffers of task 0."""
-
-    model: Any
-    optimizer: Any
-    schedule: Any
-
-
-@dataclass(frozen=True)
-class Recipe:
-    """The other arguments of `Trainer` on which the weights depend."""
-
-    data: Any
-    batches: BatchPlan
-    collate: Callable[[list[Any]], Any]
-    loss: Callable[[Any, Any], Any]
-    clip_norm: float | None
-    autocast: Any
-    is_sharded: bool
-
-
-@dataclass(frozen=True)
-class Evaluation:
-    """What to evaluate, after each `every` steps and after the `last`."""
-
-    data: Any
-    batches: BatchPlan
-    metrics: Callable[[Any, Any], Any]
-    every: int
-    last: int
-
-
-@dataclass
-class Workspace:
-    """What the tasks of a process use in turns. `waiting` are those that have no gradient yet in this step."""
-
-    training: Training
-    flat: FlatGradient
-    first_buffers: Mapping[str, Any]
-    evaluation: Evaluation | None
-    waiting: set[int] = field(default_factory=set)
+_COMPARED_STEPS = 8
+"""In this many steps the tasks compare what their losses are divided by, and then at each power of two."""
 
 
 class Learner(Task):
-    """Computes the gradient of one micro-batch. An epoch of the graph is one step of the optimizer."""
+    """Computes one micro-batch in each step. The arguments are shared by all tasks of a process."""
 
-    def __init__(self, recipe: Recipe, workspace: Workspace) -> None:
-        self.recipe, self.workspace = recipe, workspace
+    def __init__(self, process: TrainingProcess, saved: SavedTraining, audit: TrainerAudit, handover: Handover) -> None:
+        self._process, self._saved, self._audit, self._handover = process, saved, audit, handover
+        self._recipe = process.recipe
 
     def init(self, framework: Framework) -> None:
-        """Protect the model, and what belongs to this task alone."""
-        work = self.workspace
-        self.training = framework.replicated("training", lambda: work.training)
-        buffers = {name: buffer.clone() for name, buffer in work.first_buffers.items()}
-        self.buffers = framework.protect("buffers", buffers)
-        if self.recipe.is_sharded:
-            states = initial_states(work.flat, self.training.optimizer, framework.task_id)
-            self.states = framework.protect("optimizer", states, copy=False)
+        """Protect the model, and what belongs to this task alone. The first step fills the latter."""
+        self._id = framework.task_id
+        self._training = framework.replicated("training", lambda: self._process.training)
+        self.buffers: dict[str, Any] = framework.protect("buffers", {})
+        self.slices: Slices = framework.protect("optimizer", {})
 
     def set_epoch(self, ctx: Context, epoch: int) -> None:
         """Compose a step, and an evaluation if one is due."""
-        recipe, flat, evaluation = self.recipe, self.workspace.flat, self.workspace.evaluation
-        self.workspace.waiting.add(ctx.task_id)
-        gradient = ctx.reduce_scatter("gradient") if recipe.is_sharded else ctx.allreduce("gradient")
-        used, loss, buffers = ctx.allreduce("used", "max"), ctx.reduce("loss"), ctx.broadcast("buffers")
-        ctx.compose(self.differentiate, outs=(gradient, used, loss))
-        if ctx.task_id == 0:
-            ctx.compose(self.report, ins=loss, outs=buffers)
+        self._process.enter(ctx)
+        self._saved.before_step(epoch)
+        self._is_audited = self._id == 0 and self._audit.begin_step()
+        if epoch == 0:
+            ctx.on_commit(self.first_step_is_safe)
+        if epoch == self._training.progress.first_step:
+            self._audit.compose_comparison(ctx)
+        if self._training.layout != self._training.progress.layout:
+            mail, unsliced = ctx.exchange("slices"), ctx.allgather("unsliced")
+            ctx.compose(self.send_slices, outs=(mail, unsliced))
+            ctx.compose(self.take_slices, ins=mail)
+            ctx.update(self._process.change_layout, "training", unsliced)
+        self._compose_step(ctx, epoch)
+        if self._recipe.evaluates_after(epoch + 1):
+            scores = ctx.allgather("scores")
+            ctx.compose(self.evaluate, outs=scores)
+            ctx.update(self._process.finish_evaluation, "training", scores)
 
-        if recipe.is_sharded:
-            norm, changes = ctx.allreduce("norm"), ctx.allgather("changes")
-            ctx.compose(self.measure, ins=gradient, outs=norm)
-            ctx.compose(self.step, ins=(norm, used), outs=changes)
-            ctx.update(partial(apply_changes, flat), "training", (changes, buffers), copy=False)
-        else:
-            ctx.update(partial(descend, flat, recipe.clip_norm), "training", (gradient, used, buffers))
+    def _compose_step(self, ctx: Context, step: int) -> None:
+        layout = self._training.layout
+        sums, totals = {}, ctx.allreduce("totals")
+        if layout.sliced:
+            sums["rows"] = ctx.reduce_scatter("rows")
+        if layout.whole:
+            sums["whole"] = ctx.allreduce("whole")
+        if layout.sparse:
+            sums["sparse"] = ctx.allgather("sparse")
+        if step < _COMPARED_STEPS or step.bit_count() == 1:
+            sums["divisors"] = ctx.allgather("divisors")
+        buffers = [ctx.broadcast("buffers")] if self._training.buffers else []
+        changes = [ctx.allgather("changes")] if layout.sliced else []
 
-        if evaluation is not None and ((epoch + 1) % evaluation.every == 0 or epoch + 1 == evaluation.last):
-            to_log, to_all = ctx.reduce("metrics"), ctx.allreduce("metrics")
-            ctx.compose(partial(self.evaluate, evaluation), outs=(to_log, to_all))
-            if ctx.task_id == 0:
-                ctx.compose(lambda ins, outs: ctx.log(**ins[0].get()), ins=to_log)
-            ctx.update(adapt_rate, "training", to_all)
+        ctx.compose(partial(self.differentiate, sums), outs=list(sums.values()))
+        if buffers and self._id == 0:
+            ctx.compose(self.send_buffers, outs=buffers)
+        ctx.compose(partial(self.receive, sums), ins=list(sums.values()), outs=totals)
+        ctx.compose(self.step, ins=totals, outs=changes)
+        ctx.update(self._process.finish_step, "training", changes + buffers, copy=False)
 
-    def differentiate(self, ins: Any, outs: Any) -> None:
-        """Put the gradient and the loss of the micro-batch, weighted by its share of the samples."""
-        indices, share = self.recipe.batches.micro_batch(self.ctx.epoch, self.ctx.task_id)
-        with _with_buffers(self.training.model, self.buffers):
-            loss = _scalar(self._call(self.recipe.loss, self.recipe.data, indices)) * share if indices else None
-            gradient, used = self.workspace.flat.of_loss(loss)
-        self.workspace.waiting.discard(self.ctx.task_id)
-        outs[0].put(gradient, copy=bool(self.workspace.waiting))  # the next task needs the buffer
-        outs[1].put(used)
-        outs[2].put(0.0 if loss is None else loss.item())
+    def first_step_is_safe(self) -> None:
+        """Free the copy of the initial state. Checkpoints may refer to this method by its name."""
+        self._saved.forget_start()
 
-    def report(self, ins: Any, outs: Any) -> None:
-        """Log the loss of the batch, and put this task's buffers for the model."""
-        self.ctx.log(loss=ins[0].get(), lr=self.training.optimizer.param_groups[0].get("lr") or 0.0)
-        outs[0].put(self.buffers)
+    def exit(self) -> object:
+        """Return what the other processes need to go on from the end of this job."""
+        return self._handover.part_of(self._id, self.slices)
 
-    def measure(self, ins: Any, outs: Any) -> None:
-        """Take this task's row of the summed gradient, and put its part of the norm."""
-        self.row, clips = ins[0].get(), self.recipe.clip_norm is not None
-        outs[0].put(squared_norm(self.workspace.flat, self.ctx.task_id, self.row) if clips else 0.0)
+    # ---- a new layout, as in the first step or after unfreezing ----
+
+    def send_slices(self, ins: Any, outs: Any) -> None:
+        """Send the optimizer's state to the tasks that need it now, or to all if its parameter is whole."""
+        layout = self._training.layout
+        unsliced = {*layout.whole, *layout.sparse}
+        outs[0].put(address(self.slices, layout.rows()) if self.slices else {})
+        outs[1].put({chunk: state for chunk, state in self.slices.items() if chunk[0] in unsliced})
+        self.slices.clear()
+
+    def take_slices(self, ins: Any, outs: Any) -> None:
+        """Cut this task's slices."""
+        row = self._training.layout.rows()[self._id]
+        self.slices.update(cut_row(row, ins[0].get().values(), self._training.parameters))
+
+    # ---- a step ----
+
+    def differentiate(self, names: Any, ins: Any, outs: Any) -> None:
+        """Put the weighted gradient of the micro-batch."""
+        process, training, ends = self._process, self._training, dict(zip(names, outs, strict=True))
+        indices, share = training.batches.micro_batch(process.step.number, self._id)
+        for name in training.progress.replaced_buffers:
+            self.buffers.pop(name, None)
+        loss, weight, divisors = None, None, None
+        with training.buffers.replaced_by(self.buffers) if training.buffers else nullcontext():
+            if share:
+                loss, weight, divisors = self._forward(indices, is_compared="divisors" in ends)
+            factor = share if weight is None else weight
+            flat, sparse = process.differentiate(self._id, loss, factor)
+        if self._is_audited:
+            self._audit.after_micro_batch(self._recipe.data, indices, 0)
+
+        self._used = flat.used if flat else [False] * (len(training.layout.sliced) + len(training.layout.whole))
+        self._totals = Totals(
+            loss=loss.item() * factor if loss is not None and factor else 0.0,
+            weight=weight or 0.0,
+            weighted=weight is not None,
+            unweighted=loss is not None and weight is None,
+            processes=self._id == next(iter(process.step.contexts)),
+        )
+        values = {
+            "rows": ABSENT if flat is None else flat.rows,
+            "whole": ABSENT if flat is None else flat.whole,
+            "sparse": sparse,
+            "divisors": divisors,
+        }
+        for name, end in ends.items():
+            end.put(values[name], copy=False)
+
+    def _forward(self, indices: Indices, *, is_compared: bool) -> tuple[Any, float | None, Divisors | None]:
+        process, recipe, step = self._process, self._recipe, self._process.step.number
+        seed_micro_batch(recipe, step, self._id)
+        batch = process.workers.get(step, self._id) if process.uses_workers else load(recipe, recipe.data, indices)
+        if self._is_audited and process.uses_workers:
+            batch = self._audit.load_again(batch, indices)
+        mean, weight = split_weight(self._call(recipe.loss, batch), "loss")
+        loss = checked_loss(mean) if weight != 0 else None
+        return loss, weight, divisors_of(loss, batch, len(indices)) if is_compared and weight is None else None
+
+    def _call(self, function: Any, batch: Any) -> Any:
+        self._process.output = self._process.step.contexts[self._id]
+        try:
+            return self._process.call(function, batch)
+        finally:
+            self._process.output = None
+
+    def send_buffers(self, ins: Any, outs: Any) -> None:
+        """Put this task's buffers, for the model."""
+        outs[0].put(pack(self.buffers))
+
+    def receive(self, names: Any, ins: Any, outs: Any) -> None:
+        """Take the summed gradient, and put this task's totals, followed by a flag for each dense parameter."""
+        process, totals, ends = self._process, self._totals, dict(zip(names, ins, strict=True))
+        if not process.step.has_received:
+            common = {name: end.get() for name, end in ends.items() if name != "rows"}
+            process.receive(common.get("whole"), common.get("sparse", ()))
+            if "divisors" in common and (advice := advice_on_weights(list(filter(None, common["divisors"])))):
+                process.warn("weights", advice)
+        if "rows" in ends:
+            row = torch.from_numpy(ends["rows"].get()).to(self._training.parameters.device)
+            process.step.rows[self._id] = row, self.slices
+        if self._recipe.clip_norm is not None:
+            totals = totals._replace(squared_norm=process.squared_norm(self._id))
+        outs[0].put(np.array([*totals, *self._used], float))
 
     def step(self, ins: Any, outs: Any) -> None:
-        """Make the optimizer's step for this task's row, and put what it changes."""
-        scale = min((self.recipe.clip_norm or math.inf) / (math.sqrt(ins[0].get()) + 1e-6), 1.0)
-        flat, optimizer = self.workspace.flat, self.training.optimizer
-        step_row(flat, optimizer, self.ctx.task_id, self.states, self.row, ins[1].get(), scale)
-        outs[0].put(self.row, copy=False)
-        del self.row
+        """Put what the optimizer changes in this task's row. The first task of a process steps the rows of all."""
+        if self._process.step.totals is None:
+            self._process.step_rows(ins[0].get().tolist())
+        if outs:
+            outs[0].put(self._process.step.rows.pop(self._id)[0].cpu().numpy(), copy=False)
 
-    def evaluate(self, evaluation: Evaluation, ins: Any, outs: Any) -> None:
-        """Put this task's part of the mean of each metric."""
-        means = defaultdict[str, float](float)
-        with _evaluating(self.training.model), torch.no_grad():
-            for indices in evaluation.batches.first_pass(self.ctx.task_id):
-                found = self._call(evaluation.metrics, evaluation.data, indices)
-                for name, value in (found if isinstance(found, Mapping) else {"loss": found}).items():
-                    means[f"eval_{name}"] += float(value) * len(indices) / evaluation.batches.samples
-        for out in outs:
-            out.put(means)
+    def evaluate(self, ins: Any, outs: Any) -> None:
+        """Put the scores of this task's share of the samples."""
+        recipe, scores = self._recipe, Scores({}, {})
+        plan = BatchPlan(len(recipe.eval_data), recipe.batches.batch_size, recipe.tasks)
+        with torch.no_grad(), self._training.buffers.replaced_by({}):
+            for number in range(1, plan.steps_per_pass + 1):
+                if not len(indices := plan.micro_batch(number - 1, self._id)[0]):
+                    continue
+                is_audited = self._id == 0 and number == 1 and self._audit.begin_evaluation()
+                seed_micro_batch(recipe, self._process.step.number, self._id, number)
+                returned = self._score(load(recipe, recipe.eval_data, indices))
+                scores.add(returned, number, len(indices), joins=recipe.after_eval is not None)
+                if is_audited:
+                    self._audit.after_micro_batch(recipe.eval_data, indices, number)
+        outs[0].put(scores)
 
-    def _call(self, function: Callable[[Any, Any], Any], data: Any, indices: list[int]) -> Any:
-        """Call a function of the model and a micro-batch, which is made as by a DataLoader."""
-        device, dtype = self.workspace.flat.device, self.recipe.autocast
-        samples = data.__getitems__(indices) if hasattr(data, "__getitems__") else [data[at] for at in indices]
-        batch = tree_map(lambda part: part.to(device) if hasattr(part, "to") else part, self.recipe.collate(samples))
-        with nullcontext() if dtype is None else torch.autocast(device.type, dtype):
-            return function(self.training.model, batch)
-
-
-# ---- the updates, which run once in each process ----
-
-
-def apply_changes(flat: FlatGradient, training: Training, changes: Sequence[Any], buffers: Mapping[str, Any]) -> None:
-    """Apply the steps that the tasks have made for their rows."""
-    apply_rows(flat, changes)
-    training.optimizer.step()  # without gradients this does nothing, but a schedule expects it
-    _finish_step(training, buffers)
-
-
-def descend(
-    flat: FlatGradient,
-    clip_norm: float | None,
-    training: Training,
-    gradient: Any,
-    used: Any,
-    buffers: Mapping[str, Any],
-) -> None:
-    """Make the step of an optimizer that is not divided."""
-    step_whole(flat, training.optimizer, gradient, used, clip_norm)
-    _finish_step(training, buffers)
-
-
-def adapt_rate(training: Training, metrics: Mapping[str, float]) -> None:
-    """Give the first metric of an evaluation to a schedule that needs one."""
-    if isinstance(training.schedule, ReduceLROnPlateau):
-        training.schedule.step(next(iter(metrics.values())))
-
-
-def _finish_step(training: Training, buffers: Mapping[str, Any]) -> None:
-    for name, buffer in buffers.items():
-        training.model.get_buffer(name).resize_as_(buffer).copy_(buffer)
-    if training.schedule is not None and not isinstance(training.schedule, ReduceLROnPlateau):
-        training.schedule.step()
-
-
-# ---- what a task changes in the model, only for the time of a processor ----
-
-
-@contextmanager
-def _with_buffers(model: Any, buffers: dict[str, Any]) -> Iterator[None]:
-    def swap() -> None:
-        for name, buffer in buffers.items():
-            path, _, attribute = name.rpartition(".")
-            own = model.get_submodule(path)._buffers
-            buffers[name] = own[attribute].detach() if own[attribute].requires_grad else own[attribute]
-            own[attribute] = buffer
-
-    swap()
-    try:
-        yield
-    finally:
-        swap()
-
-
-@contextmanager
-def _evaluating(model: Any) -> Iterator[None]:
-    modes = {module: module.training for module in model.modules()}
-    model.eval()
-    try:
-        yield
-    finally:
-        for module, mode in modes.items():
-            module.training = mode
-
-
-def _scalar(loss: Any) -> Any:
-    if not torch.is_tensor(loss) or loss.numel() != 1:
-        what = f"a tensor of the shape {tuple(loss.shape)}" if torch.is_tensor(loss) else f"a {type(loss).__name__}"
-        raise UsageError(f"the loss function has returned {what}: return the mean loss of the batch, as a tensor")
-    return loss.to(torch.promote_types(loss.dtype, torch.float32))  # bfloat16 would round its share
+    def _score(self, batch: Any) -> Any:
+        try:
+            return self._call(self._recipe.metrics, batch)
+        except RuntimeError as error:
+            if "does not require grad" in str(error):
+                error.add_note("An evaluation runs without gradients. Pass metrics=torch.enable_grad()(function).")
+            raise

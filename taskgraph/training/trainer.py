@@ -1,57 +1,88 @@
-"""`Trainer`: check the arguments, and configure a job of `Learner` tasks. It imports PyTorch only when it is used."""
+"""`Trainer`, the public class. It imports PyTorch only when it is used."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-from numbers import Integral
-from typing import Any
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, SupportsFloat
 
-from taskgraph.config import from_environment
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import Job
-from taskgraph.state.register import scratch
+from taskgraph.notices import say
+from taskgraph.protocol.pulse import OwnProgress
+from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.state import random_state
+from taskgraph.state.adapter import load_adapters
 from taskgraph.training.batches import BatchPlan
+from taskgraph.training.recipe import Recipe
+from taskgraph.training.sampler import PassSampler
+
+if TYPE_CHECKING:
+    from taskgraph.training.process import TrainingProcess
+
+log = logging.getLogger(__name__)
 
 
 class Trainer(Job):
-    """A job that trains a PyTorch model in parallel, to the same bits on any number of ranks.
+    """A job that trains a PyTorch model in parallel, as a plain loop would, to the same bits on any number of ranks.
 
-    Every rank creates the same model and optimizer, and calls `start`. Where `is_main` is then true, the model has its
-    trained weights.
+    Every rank creates the same model, optimizer and data, and calls `start`.
 
     Parameters
     ----------
-    model, optimizer
-        A ``torch.nn.Module`` on its device, and any optimizer that needs no closure. Seed PyTorch before you create the
-        model. One in evaluation mode is switched to training mode.
+    model
+        A ``torch.nn.Module`` on its device. Seed PyTorch before you create it. If it is in evaluation mode, the trainer
+        calls ``model.train()``.
+    optimizer
+        An optimizer that needs no closure, or a list of them, which step in their order.
     data
         The samples: anything with ``len(data)`` and ``data[index]``, such as a map-style ``Dataset`` or a tensor.
     loss
-        Called as ``loss(model, batch)``. Returns the mean loss of the samples in `batch`.
+        Called as ``loss(model, batch)`` for each micro-batch. Returns the mean loss of its samples. If the mean is over
+        something else, such as tokens, it returns ``(mean, weight)``, where the weight is what the mean was divided by.
     batch_size
         The number of samples in one step of the optimizer, over all ranks.
     tasks
         The number of micro-batches in a step. The job can use up to this many ranks.
     steps, passes
-        How long to train: in steps of the optimizer, or in passes over `data`. Give one of them.
+        How long to train: in steps of the optimizer, or in passes over `data`. Pass one of them.
     schedule
-        A learning rate scheduler of `optimizer`. It advances after each step; ``ReduceLROnPlateau`` instead gets the
-        first metric of each evaluation.
+        A learning rate scheduler, or a list of them. It advances after each step; ``ReduceLROnPlateau`` instead gets
+        the first metric of each evaluation.
     clip_norm
         The largest norm of the gradient, as for ``torch.nn.utils.clip_grad_norm_``.
     autocast
         ``torch.bfloat16`` for mixed precision.
     shuffle
         Whether each pass has its own random order, which follows from the option ``seed``.
+    sampler
+        Chooses the samples of each pass, in place of `shuffle`: a ``Sampler`` or another iterable of indices, or a
+        function that returns one for the number of a pass. Every pass must have the same length.
+    drop_last
+        Whether to leave out the short batch at the end of a pass.
     collate
         Turns a list of samples into a batch, like ``collate_fn`` of a ``DataLoader``.
+    workers
+        The number of processes that load the coming micro-batches for each rank. It does not affect the result.
+    state
+        Further objects to save and to restore in place, by name: whatever `after_step` and `after_eval` change.
+    after_step
+        Called as ``after_step(trainer)`` after the optimizers and schedules have stepped. It runs in every process, and
+        again if a failure repeats the step, so use `on_commit` to print or save.
     eval_data, eval_every
-        Samples to evaluate after every `eval_every` steps, by default after each pass, and at the end.
+        Samples to evaluate after every `eval_every` steps, by default after each pass, and after the last step.
     metrics
-        Called in place of `loss` in an evaluation. Returns a mean over the batch, or a dict of these.
+        Called in place of `loss` in an evaluation. Returns a mean, ``(mean, weight)``, or a dict of these. With
+        `after_eval`, the dict may also hold tensors, arrays or lists with an item for each sample.
+    after_eval
+        Called as ``after_eval(trainer, outputs)``, in the same way as `after_step`, while the model is in evaluation
+        mode. `outputs` has the results of `metrics` for all samples. It may return a dict of further metrics.
     shard_optimizer
         Whether to divide the state and the step of an elementwise optimizer, such as SGD or AdamW, among the tasks.
+    deterministic
+        Whether to use PyTorch's deterministic kernels during `start`. Without them, the bits may differ between runs.
     name, **options
         As for `Job`, but ``backups`` is 1 by default. Options that count epochs count steps of the optimizer.
 
@@ -59,12 +90,26 @@ class Trainer(Job):
     ----------
     model : torch.nn.Module
         The model, which is trained in place.
+    step : int
+        The number of finished steps.
+    steps, steps_per_pass : int
+        The number of steps in the job, and in one pass.
+    metrics : dict
+        The last ``loss`` and ``lr``, and the ``eval_`` metrics of the last evaluation.
 
     Raises
     ------
     UsageError
         An argument is not valid.
+
+    Examples
+    --------
+    >>> trainer = tg.Trainer(model, optimizer, data, loss, batch_size=64, tasks=8, passes=5)  # doctest: +SKIP
+    >>> status = trainer.start()  # doctest: +SKIP
     """
+
+    _process: TrainingProcess | None = None
+    _is_running = False
 
     def __init__(
         self,
@@ -81,93 +126,150 @@ class Trainer(Job):
         clip_norm: float | None = None,
         autocast: Any = None,
         shuffle: bool = True,
+        sampler: Callable[[int], Iterable[int]] | Iterable[int] | None = None,
+        drop_last: bool = False,
         collate: Callable[[list[Any]], Any] | None = None,
+        workers: int = 0,
+        state: Mapping[str, object] | None = None,
+        after_step: Callable[[Trainer], object] | None = None,
         eval_data: Any = None,
         eval_every: int | None = None,
         metrics: Callable[[Any, Any], Any] | None = None,
+        after_eval: Callable[[Trainer, dict[str, Any]], Mapping[str, SupportsFloat] | None] | None = None,
         shard_optimizer: bool = True,
+        deterministic: bool = True,
         name: str = "training",
         **options: Any,
     ) -> None:
-        from torch.utils.data import default_collate
+        from taskgraph.training import arguments
 
-        from taskgraph.training.flat import FlatGradient
-        from taskgraph.training.learner import Evaluation, Learner, Recipe, Training, Workspace
-        from taskgraph.training.optimizers import is_elementwise
-
-        _check_numbers(batch_size, tasks, steps, passes, eval_every, clip_norm)
-        _check_objects(model, optimizer, loss, schedule, autocast)
-        samples = _length("data", data)
-        steps = steps or (passes or 1) * -(-samples // batch_size)
-        super().__init__(name, tasks, epochs=steps, random_streams=True, results="main", **_with_defaults(options))
-
-        batches, evaluation = BatchPlan(samples, batch_size, tasks, self.config.seed if shuffle else None), None
+        optimizers, schedules = arguments.as_list(optimizer), arguments.as_list(schedule)
+        arguments.check_numbers(batch_size, tasks, steps, passes, eval_every, workers, clip_norm)
+        arguments.check_objects(model, optimizers, schedules, autocast)
+        arguments.check_functions(loss, collate=collate, after_step=after_step, metrics=metrics, after_eval=after_eval)
         if eval_data is not None:
-            in_order = BatchPlan(_length("eval_data", eval_data), batch_size, tasks, None)
-            evaluation = Evaluation(eval_data, in_order, metrics or loss, eval_every or batches.steps_per_pass, steps)
-        is_sharded = shard_optimizer and is_elementwise(optimizer)
-        recipe = Recipe(data, batches, collate or default_collate, loss, clip_norm, autocast, is_sharded)
+            arguments.length_of("eval_data", eval_data)
+        elif after_eval is not None:
+            raise UsageError("after_eval would never be called: pass eval_data= too")
+        super().__init__(name, tasks, random_streams=True, results="all", **arguments.with_defaults(options))
 
-        self.model = model
-        if not model.training:
+        seed, samples = self.config.seed, arguments.length_of("data", data)
+        batches = BatchPlan(samples, int(batch_size), int(tasks), seed if shuffle else None, bool(drop_last))
+        chosen = None if sampler is None else PassSampler(sampler, seed, samples)
+        if chosen is not None:
+            batches = replace(batches, samples=chosen.length, sampler=chosen.indices)
+        if not batches.steps_per_pass:
+            raise UsageError(f"drop_last=True leaves no batch of {batch_size} in {batches.samples} samples: remove it")
+        self.model, self.steps_per_pass = model, batches.steps_per_pass
+        self.steps = int(steps or (passes or 1) * batches.steps_per_pass)
+        self.config = replace(self.config, epochs=self.steps)
+        self._recipe = Recipe(
+            model=model,
+            optimizers=optimizers,
+            schedules=schedules,
+            state=arguments.checked_state(state),
+            data=data,
+            batches=batches,
+            sampler=chosen,
+            collate=collate,
+            workers=int(workers),
+            loss=loss,
+            after_step=after_step,
+            steps=self.steps,
+            seed=seed,
+            clip_norm=clip_norm,
+            autocast=autocast,
+            shard_optimizer=shard_optimizer,
+            deterministic=deterministic,
+            eval_data=eval_data,
+            eval_every=eval_every or batches.steps_per_pass,
+            metrics=metrics or loss,
+            after_eval=after_eval,
+        )
+        if not model.training:  # already here, so that the script can still freeze a part by ``eval()``
             model.train()
-        optimizer.zero_grad()
-        flat, saved = FlatGradient(_trained_by(optimizer), tasks), model.state_dict()
-        buffers = {name: buffer.clone() for name, buffer in model.named_buffers() if name in saved}
-        workspace = scratch(Workspace(Training(model, optimizer, schedule), flat, buffers, evaluation))
-        self.set_task_builder(lambda task_id: Learner(recipe, workspace))
 
+    @property
+    def step(self) -> int:
+        """The number of finished steps: 0 in the first call of ``loss``, and 1 in the first of ``after_step``."""
+        return 0 if self._process is None else self._process.training.progress.step
 
-def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
-    remedies = {"epochs": "give passes= or steps=", "num_tasks": "give tasks="}
-    for option in options.keys() & {*remedies, "random_streams", "results"}:
-        raise UsageError(f"{option}={options[option]!r} is set by Trainer: {remedies.get(option, 'leave it out')}")
-    # A slice of the optimizer belongs to one task, so only a backup lets it survive the loss of a host.
-    return {"backups": 1} | options if from_environment("backups", os.environ) is None else options
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The last ``loss`` and ``lr``, and the ``eval_`` metrics of the last evaluation."""
+        return {} if self._process is None else dict(self._process.training.progress.metrics)
 
+    def start(self) -> int:
+        """Train the model as it is now. Call this on every rank.
 
-def _check_numbers(batch_size: int, tasks: int, steps: Any, passes: Any, eval_every: Any, clip_norm: Any) -> None:
-    optional = {"steps": steps, "passes": passes, "eval_every": eval_every}
-    for name, value in ({"batch_size": batch_size, "tasks": tasks} | optional).items():
-        if not (isinstance(value, Integral) and int(value) > 0) and not (value is None and name in optional):
-            raise UsageError(f"{name}={value!r} is not a count: give an integer of at least 1")
-    if (steps is None) == (passes is None):
-        raise UsageError(f"steps={steps} and passes={passes} say how long to train: give exactly one of them")
-    if batch_size < tasks:
-        raise UsageError(f"batch_size={batch_size} counts the samples of all tasks: give at least tasks={tasks}")
-    if clip_norm is not None and not clip_norm > 0:
-        raise UsageError(f"clip_norm={clip_norm!r} is not positive: give None to leave the gradient as it is")
+        If the job finishes, every rank has the trained model, optimizers, schedules and state. The global random number
+        generators are left as they were.
 
+        Returns
+        -------
+        int
+            The status, as for `Job.start`. It is 1 if the weights have become NaN or infinite, which raises nothing.
+        """
+        from taskgraph.training.environment import deterministic_kernels
+        from taskgraph.training.parameters import Diverged
 
-def _check_objects(model: Any, optimizer: Any, loss: Any, schedule: Any, autocast: Any) -> None:
-    import torch
+        load_adapters()
+        generators, self._is_running = random_state.take(), True
+        try:
+            with deterministic_kernels() if self._recipe.deterministic else nullcontext():
+                status = super().start()
+        except Diverged as error:
+            log.error("job %r failed: %s", self.config.name, error)
+            return 1
+        finally:
+            self._is_running = False
+            random_state.restore(generators)
+            if self._process is not None:
+                self._process.reset()
+        if self._is_main and self.config.progress != "off":
+            say(f"after step {self.step}: " + ", ".join(f"{name} {value:.4g}" for name, value in self.metrics.items()))
+        return status
 
-    if not isinstance(model, torch.nn.Module) or isinstance(model, torch.nn.parallel.DistributedDataParallel):
-        raise UsageError(f"model is a {type(model).__name__}: give a torch.nn.Module that nothing has distributed")
-    if not isinstance(optimizer, torch.optim.Optimizer):
-        raise UsageError(f"optimizer={optimizer!r:.60} is none: give one such as AdamW(model.parameters())")
-    if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
-        raise UsageError(f"{type(optimizer).__name__} needs more than one dense gradient in a step: use tg.steps")
-    if not callable(loss) or (getattr(loss, "__module__", None) or "").startswith("torch.nn."):
-        raise UsageError(f"loss={loss!r:.60} does not take the model and a batch: give lambda model, batch: ...")
-    if schedule is not None and getattr(schedule, "optimizer", None) is not optimizer:
-        raise UsageError(f"schedule={schedule!r:.60} is no scheduler of the optimizer: give LambdaLR(optimizer, ...)")
-    if autocast not in (None, torch.bfloat16):
-        raise UsageError(f"autocast={autocast!r} is not supported: give torch.bfloat16, which needs no scaling")
+    def stop(self) -> None:
+        """Make this step the last one, as for early stopping. The job counts as finished, with status 0."""
+        if (ctx := self._running("stop").output) is not None:
+            ctx.shutdown()
 
+    def log(self, /, **numbers: SupportsFloat) -> None:
+        """Record further numbers for this step, like `Context.log`. In ``loss``, each micro-batch records its own."""
+        if self._is_running and (ctx := self._running("log").output) is not None:
+            ctx.log(**numbers)
 
-def _length(name: str, data: Any) -> int:
-    if isinstance(data, dict | str) or not (hasattr(data, "__getitem__") and hasattr(data, "__len__") and len(data)):
-        raise UsageError(f"{name} is a {type(data).__name__} without samples by index: give a map-style Dataset")
-    return len(data)
+    def on_commit(self, function: Callable[..., object], *arguments: Any, **keywords: Any) -> None:
+        """Call a function once for the whole job, when this step can no longer be rolled back.
 
+        Use it in ``after_step`` or ``after_eval`` to print or to save. The arguments are copied at once, as by
+        `Context.on_commit`, so pass ``model.state_dict()`` and not a function that reads the model later.
+        """
+        if (ctx := self._running("on_commit").output) is not None:
+            ctx.on_commit(function, *arguments, **keywords)
 
-def _trained_by(optimizer: Any) -> list[Any]:
-    """Return the parameters that are not frozen. Each must fill its memory without gaps, and all be on one device."""
-    parameters = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
-    if len(devices := {str(parameter.device) for parameter in parameters}) != 1:
-        raise UsageError(f"the parameters that require gradients are on the devices {sorted(devices)}: use exactly one")
-    for parameter in parameters:
-        if not parameter.permute(parameter.dim_order()).is_contiguous():
-            parameter.data = parameter.data.contiguous()
-    return list(dict.fromkeys(parameters))
+    def _running(self, method: str) -> TrainingProcess:
+        if self._process is None or not self._is_running:
+            raise UsageError(f"trainer.{method} works only while start() runs: call it in after_step or after_eval")
+        return self._process
+
+    def _own_progress(self, epochs: int) -> OwnProgress:
+        passes = -(-self.steps // self.steps_per_pass)
+        return OwnProgress(
+            "step", epochs, self.steps, f"pass {min(epochs // self.steps_per_pass + 1, passes)} of {passes}"
+        )
+
+    def program(self) -> JobDefinition:
+        """Return the job for the engine."""
+        from taskgraph.training.definition import TrainerDefinition
+        from taskgraph.training.process import TrainingProcess
+        from taskgraph.training.training import Training
+
+        if not self._recipe.model.training:
+            self._recipe.model.train()
+        training = Training(self._recipe)
+        for parameter in training.parameters.by_name.values():
+            parameter.grad = None
+        self._process = TrainingProcess(training, self)
+        return TrainerDefinition(self, self._process)

@@ -29,6 +29,15 @@ def reduced(values, op="sum", ranks=1):
     return got[-1]
 
 
+@on_any_ranks
+@pytest.mark.parametrize("length", [3, 200_000])
+@pytest.mark.parametrize("present", [(0, 2, 4), (1,), (3, 4), ()])
+def test_an_absent_value_contributes_nothing(ranks, length, present):
+    values = [np.full(length, 2.0**task) if task in present else tg.ABSENT for task in range(5)]
+    total = reduced(values, ranks=ranks)
+    assert np.array_equal(total, sum(values[task] for task in present)) if present else total is tg.ABSENT
+
+
 SPLITS = [(0.3, 5, 0.25), (0.9, 2, 0.5), (0.1, 7, 0.75), (0.9, 1, 0.0)]
 
 

@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 from torch import nn
 
 import taskgraph as tg
 from taskgraph.training.batches import BatchPlan
-from taskgraph.training.optimizers import _ELEMENTWISE
+from taskgraph.training.parameters import ELEMENTWISE
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "training" / "digits.py"
+IN_A_ROW = Path(__file__).parents[1] / "programs" / "trainers_in_a_row.py"
 TASKS, BATCH, SAMPLES, STEPS = 3, 12, 30, 5  # the last batch has micro-batches of 4, 2 and no samples
 
 
@@ -60,12 +59,12 @@ def plain_loop(model, optimizer, schedule, data, seeds, autocast=False):
     plan, losses = BatchPlan(SAMPLES, BATCH, TASKS, 0), []
     buffers = [copy.deepcopy(model.norm._buffers) for _ in range(TASKS)]
     for step in range(STEPS):
-        parts = [plan.micro_batch(step, task)[0] for task in range(TASKS)]
+        parts = [plan.micro_batch(step, task)[0].tolist() for task in range(TASKS)]
         optimizer.zero_grad()
         losses.append(0)
         for task, indices in enumerate(filter(None, parts)):
             model.norm._buffers = buffers[task]
-            torch.set_rng_state(seeds.pop(0))
+            torch.set_rng_state(seeds[step, data[indices].sum().item()])
             with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
                 loss = loss_of(model, data[indices]).double() * len(indices) / sum(map(len, parts))
             loss.backward()
@@ -79,18 +78,19 @@ def plain_loop(model, optimizer, schedule, data, seeds, autocast=False):
 
 def trained(model, optimizer, schedule, data, **options):
     """Return the model, and the state of the generator before each micro-batch."""
-    seeds = tg.scratch([])
+    seeds = tg.scratch({})
 
     def loss(model, images):
-        seeds.append(torch.get_rng_state())
+        seeds[trainer.step, images.sum().item()] = torch.get_rng_state()
         return loss_of(model, images)
 
     options = {"batch_size": BATCH, "tasks": TASKS, "steps": STEPS, "clip_norm": 0.9, "progress": "off"} | options
-    assert tg.Trainer(model, optimizer, data, loss, schedule=schedule, strict=True, **options).start() == 0
+    trainer = tg.Trainer(model, optimizer, data, loss, schedule=schedule, strict=True, **options)
+    assert trainer.start() == 0
     return model, seeds
 
 
-OPTIMIZERS = {name: getattr(torch.optim, name) for name in (*_ELEMENTWISE, "Adafactor")} | {
+OPTIMIZERS = {name: getattr(torch.optim, name) for name in (*ELEMENTWISE, "Adafactor")} | {
     "momentum": partial(torch.optim.SGD, momentum=0.9, weight_decay=0.1, nesterov=True),
     "fused": partial(torch.optim.AdamW, fused=True),
     "subclass": Normalized,
@@ -100,7 +100,7 @@ OPTIMIZERS = {name: getattr(torch.optim, name) for name in (*_ELEMENTWISE, "Adaf
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_weights_and_buffers_are_those_of_a_plain_loop(name):
     model, seeds = trained(*prepared(OPTIMIZERS[name]))
-    assert len({bytes(seed.numpy()) for seed in seeds}) == len(seeds)
+    assert len({bytes(seed.numpy()) for seed in seeds.values()}) == len(seeds)
     torch.testing.assert_close(model.state_dict(), plain_loop(*prepared(OPTIMIZERS[name]), seeds)[0].state_dict())
     assert model.unused.weight.grad is None
 
@@ -132,29 +132,77 @@ def test_a_checkpoint_has_the_model_and_continues_to_the_same_bits(tmp_path, sha
         trained(*prepared(torch.optim.AdamW), shard_optimizer=shards, steps=steps, checkpoint=tmp_path)
     saved = tg.load_checkpoint(tmp_path)[1]
     torch.testing.assert_close(saved["training.model"], dict(right), rtol=0, atol=0)
-    assert ("optimizer" in saved) == shards
+    assert bool(saved["optimizer"]) == shards
     assert "other values" not in caplog.text
 
 
-@given(st.integers(1, 50), st.integers(1, 5), st.integers(0, 9))
-def test_a_pass_has_each_sample_once_and_a_batch_does_not_depend_on_the_tasks(samples, tasks, more):
-    plan, whole = (BatchPlan(samples, tasks + more, count, 1) for count in (tasks, 1))
-    steps = range(plan.steps_per_pass)
-    batches = [[at for task in range(tasks) for at in plan.micro_batch(step, task)[0]] for step in steps]
-    assert batches == [whole.micro_batch(step, 0)[0] for step in steps]
-    assert sorted(at for batch in batches for at in batch) == list(range(samples))
+def test_an_evaluation_joins_outputs_in_order_and_weights_its_means(capsys):
+    def metrics(model, x):
+        odd = x[x % 2 == 1]
+        padded = x[:, None].expand(-1, len(x))
+        return {"x": x, "text": list(map(str, x.tolist())), "padded": padded, "odd": (odd.mean(), len(odd))}
+
+    def after_eval(trainer, outputs):
+        assert not trainer.model.training
+        assert outputs["x"].tolist() == list(map(float, outputs["text"])) == list(range(23))
+        assert [row[0] for row in outputs["padded"]] == list(range(23))
+        return {"median": outputs["x"].median()}
+
+    model, optimizer, _, data = prepared(torch.optim.SGD)
+    options = {"eval_data": torch.arange(23.0), "metrics": metrics, "after_eval": after_eval, "progress": "lines"}
+    trainer = tg.Trainer(model, optimizer, data, loss_of, batch_size=9, tasks=3, steps=1, **options)
+    assert trainer.start() == 0
+    assert (trainer.metrics["eval_median"], trainer.metrics["eval_odd"]) == (11, 11)
+    assert "eval_median 11, eval_odd 11" in capsys.readouterr().err
+
+
+def test_a_layer_that_merges_its_weights_for_an_evaluation_gets_real_calls_of_train_and_eval():
+    calls = tg.scratch([])
+
+    class Merging(nn.Linear):
+        def train(self, mode=True):
+            calls.append(mode)
+            return super().train(mode)
+
+    model, data = nn.Sequential(Merging(2, 2)), torch.ones(6, 2)
+    tg.Trainer(
+        model, torch.optim.SGD(model.parameters()), data, loss_of, batch_size=6, tasks=3, passes=2, eval_data=data
+    ).start()
+    assert calls == [False, True, False, True]
+
+
+def test_a_buffer_that_is_loaded_before_the_start_or_changed_after_a_step_reaches_every_task():
+    model, seen = nn.Linear(1, 1), tg.scratch([])
+    model.register_buffer("total", torch.zeros(()))
+
+    def loss(model, x):
+        seen.append(model.total.add_(x.sum()).item())
+        return model(x).mean()
+
+    options = {"shuffle": False, "after_step": lambda trainer: trainer.step == 2 and model.total.mul_(10)}
+    data, optimizer = torch.tensor([[1.0], [2.0]]), torch.optim.SGD(model.parameters())
+    trainer = tg.Trainer(model, optimizer, data, loss, batch_size=2, tasks=2, steps=3, **options)
+    model.total.fill_(5)
+    assert trainer.start() == 0
+    assert sorted(seen) == [6, 7, 7, 9, 71, 72]
 
 
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"epochs": 3}, "give passes= or steps="),
+        ({"epochs": 3}, "use passes= or steps="),
         ({"passes": 3}, "exactly one"),
         ({"batch_size": 2}, "at least tasks=3"),
         ({"loss": nn.MSELoss()}, "does not take the model and a batch"),
         ({"loss": lambda model, batch: model(batch)}, r"shape \(4, 12\): return the mean"),
-        ({"data": torch.utils.data.DataLoader([1])}, "DataLoader without samples by index"),
-        ({"autocast": torch.float16}, "give torch.bfloat16"),
+        ({"data": torch.utils.data.DataLoader([1])}, "pass its dataset"),
+        ({"data": torch.utils.data.ChainDataset([])}, "stream with tg.steps"),
+        ({"state": {"best": 0.0}}, "Keep it in a dict"),
+        ({"sampler": torch.utils.data.RandomSampler(range(30), generator=torch.Generator())}, "remove its generator="),
+        ({"sampler": lambda number: range(4 + number), "steps": 2}, "5 indices for pass 1 and 4 for pass 0"),
+        ({"sampler": [30]}, "from 0 to 29"),
+        ({"loss": lambda model, batch: (loss_of(model, batch), -1)}, "second item is -1"),
+        ({"autocast": torch.float16}, "use torch.bfloat16"),
     ],
 )
 def test_a_wrong_argument_is_named(wrong, message):
@@ -177,3 +225,21 @@ def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_ho
     assert "takes over" in done.stderr
     assert float(done.stdout.split()[-1]) > 0.9
     torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(mpirun, tmp_path):
+    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    options = {"cwd": tmp_path, "ulfm": True, "timeout_s": 240}
+    alone = mpirun.run(IN_A_ROW, ranks=1, env=env, **options)
+    done = mpirun.run(IN_A_ROW, ranks=3, env=env | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=14"}, **options)
+    assert "1 failure survived" in done.stderr, done
+    result = alone.stdout.splitlines()[-1]
+    assert sorted(done.stdout.splitlines()) == ["diverged 1"] * 3 + [result] * 2 + ["step 10", "step 20"], done
+
+
+def test_ranks_with_different_data_or_another_loss_are_told(mpirun, tmp_path):
+    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    done = mpirun.run(IN_A_ROW, ranks=2, args=["unequal"], env=env, cwd=tmp_path, ulfm=True, timeout_s=240)
+    assert done.status == 0, done
+    for subject in "data", "loss":
+        assert f"NOT PROTECTED: {subject} is different between the ranks" in done.stderr

@@ -1,0 +1,344 @@
+"""Tell before any failure whether the training depends on something that the trainer does not save.
+
+Most of what the user's code changes is harmless: temporaries of ``forward``, caches, lists of losses. So a change alone
+raises no alarm. In an audited step, task 0 computes its micro-batch twice more: as things are, and with the changes
+undone, as a process that takes over would find them. Only a different loss or gradient makes the job ``NOT PROTECTED``.
+
+The functions of an update cannot be repeated like that, so what they use is judged by its kind.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
+from functools import partial
+from numbers import Number
+from typing import Any
+
+import numpy as np
+import torch
+
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch
+from taskgraph.protocol.paths import listed
+from taskgraph.snapshots.replica import Replica
+from taskgraph.state import seeds
+from taskgraph.state.gaps import Gap
+from taskgraph.tasks.context import Context
+from taskgraph.training.batches import Indices
+from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
+from taskgraph.training.loading import load, seed_micro_batch
+from taskgraph.training.losses import split_weight
+from taskgraph.training.process import TrainingProcess
+from taskgraph.training.saved import SavedTraining
+from taskgraph.training.scan import GENERATORS, Scan
+
+log = logging.getLogger(__name__)
+
+_MOST_FINDINGS = 8
+_DEPENDS = "the result depends on the number of ranks, and differs after a failure"
+_DRAW_GLOBALLY = "Draw from the global generators (torch.rand, np.random.rand, random.random), which the trainer seeds"
+_MAKE_A_BUFFER = (
+    "Compute it from trainer.step, make it a buffer of the model, or pass it in state= and change it in after_step"
+)
+
+
+class TrainerAudit:
+    """The `Audit` of a trainer. Its tasks call it, so it asks the engine for no looks between epochs."""
+
+    def __init__(self, process: TrainingProcess, saved: SavedTraining, trainer: object, *, is_strict: bool) -> None:
+        self._process, self._saved, self._trainer, self._is_strict = process, saved, trainer, is_strict
+        recipe = self._recipe = process.recipe
+        self.reasons: tuple[str, ...] = ()
+        self._said: set[str] = set()
+        self._loading = {"data": recipe.data, "collate": recipe.collate}
+        self._functions = {"loss": recipe.loss, "metrics": recipe.metrics, "eval_data": recipe.eval_data}
+        self._changed_by_calls: dict[object, ChangedValue] = {}
+        self._first_step = self._next_step = self._next_evaluation = 0
+
+        self._of_tasks = self._scan()
+        known = {id(trainer), *self._of_tasks.saved_objects}
+        self._of_tasks.holders = [holder for holder in self._of_tasks.holders if not holder.is_saved]
+        self._of_updates = Scan({}, self._update_functions(), known)
+        self._sampler_sees_state = bool(recipe.sampler and Scan({}, {"": recipe.sampler.source}, known).reaches_known)
+        self._data_sees_state = bool(recipe.workers and Scan({}, self._loading, known).reaches_known)
+        process.uses_workers &= not self._data_sees_state
+
+    def _scan(self) -> Scan:
+        return Scan(self._recipe.saved_objects(), self._loading | self._functions, {id(self._trainer)})
+
+    def _update_functions(self) -> dict[str, object]:
+        recipe, tables = self._recipe, ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+        hooks = [hook for one in recipe.optimizers for name in tables for hook in getattr(one, name, {}).values()]
+        return {"after_step": recipe.after_step, "after_eval": recipe.after_eval, "the optimizer's hooks": hooks}
+
+    def constants(self) -> dict[str, object]:
+        """Return the numbers and texts outside the saved objects that the micro-batches use, by path."""
+        found = ((holder.path_of(key), one) for holder in self._of_tasks.holders for key, one in holder.found.items())
+        return {path: value for path, value in found if isinstance(value, PLAIN)}
+
+    # ---- for the engine ----
+
+    def build(self, make: Callable[[], Replica]) -> Replica:
+        """Build a task. Its `init` runs no code of the user."""
+        return make()
+
+    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
+        """Audit the first steps of a generation."""
+        self._first_step = self._next_step = self._next_evaluation = boundary
+        if primaries and primaries[0].id == 0:
+            for gap in self._saved.gaps():
+                self.add_finding(gap.subject, gap.why, gap.remedy)
+        return sys.maxsize
+
+    def look(self, epoch: Epoch) -> Epoch:
+        """Ask for no further look."""
+        return sys.maxsize
+
+    def last_look(self) -> None:
+        """Look at what the last updates have changed."""
+        if 0 in self._process.step.contexts:
+            self._look_at_updates()
+
+    def close(self) -> None:
+        """Do nothing: findings are reported at once, and nothing is watched between two micro-batches."""
+
+    before_look = report = close
+
+    def add_finding(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that is not protected. Raises UsageError if the job is strict."""
+        if self._is_strict:
+            raise UsageError(f"NOT PROTECTED, and the job is strict: {Gap(subject, why, remedy)}")
+        if subject not in self._said and len(self.reasons) < _MOST_FINDINGS:
+            self.reasons += (f"{subject} is {why}",)
+            log.warning("NOT PROTECTED: %s", Gap(subject, why, remedy))
+        self._said.add(subject)
+
+    # ---- when to look ----
+
+    def begin_step(self) -> bool:
+        """Return whether this step is audited. The intervals double, and alternate between even and odd steps."""
+        step = self._process.step.number
+        if step < self._next_step and step + 1 < self._recipe.steps:
+            return False
+        self._next_step = step + ((step - self._first_step) | 1)
+        self._watch()
+        return True
+
+    def begin_evaluation(self) -> bool:
+        """Return whether the evaluation after this step is audited."""
+        step = self._process.step.number
+        if step < self._next_evaluation:
+            return False
+        self._next_evaluation = 2 * step - self._first_step
+        self._watch()
+        return True
+
+    def _watch(self) -> None:
+        self._before, self._unseeded = self._scan(), seeds.unseeded_generators()
+
+    # ---- what a micro-batch changes ----
+
+    def after_micro_batch(self, data: Any, indices: Indices, number: int) -> None:
+        """Audit the micro-batch that task 0 has just computed. `number` is that of `seed_micro_batch`."""
+        own = self._before.changes()
+        del self._before
+        for change in own:
+            if change.holder.is_saved:  # the others are compared with the start, but updates may change these
+                self._changed_by_calls.setdefault(change.place, change)
+        changes = [*self._of_tasks.changes(), *self._changed_by_calls.values()]
+        for change in *changes, *own:
+            if not change.holder.can_write:
+                self._report_untestable(change)
+        changes = [change for change in changes if change.holder.can_write and change.path not in self._said]
+        trial = partial(self._trial, data, indices, number)
+        if seeds.unseeded_generators() != self._unseeded and trial([])[0] != trial([])[0]:
+            why = "used by loss or data, so a repeated step gives another result"
+            self.add_finding("a random number generator without a seed", why, _DRAW_GLOBALLY)
+        elif changes and not self.reasons:
+            self._test(changes, trial)
+        self._look_at_updates()
+        self._look_at_sampler()
+
+    def _report_untestable(self, change: ChangedValue) -> None:
+        if isinstance(change.holder.target, GENERATORS):
+            why = f"a random number generator that all micro-batches of a process share: {_DEPENDS}"
+            self.add_finding(change.path, why, _DRAW_GLOBALLY)
+        elif isinstance(change.holder, StreamPosition):
+            why = f"an iterator that each process advances by itself: {_DEPENDS}"
+            self.add_finding(change.path, why, "Let data return these items with its samples, or use trainer.step")
+        else:
+            self._ask(change.path, "loss or data")
+
+    def _test(
+        self, changes: Sequence[ChangedValue], trial: Callable[[Sequence[ChangedValue]], tuple[Any, dict[Any, Any]]]
+    ) -> None:
+        (result, left), (fresh_result, fresh_left) = trial([]), trial(changes)
+        if None in (result, fresh_result):  # the program has refused the experiment
+            self._ask(listed(change.path for change in changes), "loss or data")
+        elif result != fresh_result:
+            if trial([])[0] != result:  # its kernels do not repeat their bits, so nothing is proved
+                self._ask(listed(change.path for change in changes), "loss or data")
+                return
+            culprits = [change for change in changes[:_MOST_FINDINGS] if trial([change])[0] != result] or changes
+            why = f"changed during training, and later micro-batches use its new value: {_DEPENDS}"
+            self.add_finding(listed(change.path for change in culprits), why, _MAKE_A_BUFFER)
+            self._said.update(change.path for change in changes)
+        for change in changes:
+            # A counter may take effect only in rare steps, which no audit meets.
+            if change.path not in self._said and _carries_over(left.get(change.place), fresh_left.get(change.place)):
+                if change.holder.is_saved:
+                    why = "carried over from one micro-batch to the next, so its value depends on the number of ranks"
+                    self.add_finding(change.path, why, _MAKE_A_BUFFER)
+                elif isinstance(left[change.place], int):
+                    self._ask(change.path, "loss or data")
+
+    def _trial(
+        self, data: Any, indices: Indices, number: int, undone: Sequence[ChangedValue]
+    ) -> tuple[int | None, dict[Any, Any]]:
+        """Compute a micro-batch with some changes undone, and leave everything as it was.
+
+        Returns a digest of the result, or None after an exception, and the values that the call has assigned.
+        """
+        result, assigned = None, {}
+        with _undone(undone):
+            before = self._scan()
+            with suppress(Exception), redirect_stdout(io.StringIO()), self._process.training.buffers.replaced_by({}):
+                seed_micro_batch(self._recipe, self._process.step.number, 0, number)
+                result = self._digest_of_call(load(self._recipe, data, indices), is_evaluation=bool(number))
+            for change in before.changes():
+                if change.holder.can_write:
+                    assigned[change.place] = change.holder.read().get(change.key)
+                    change.holder.write(change.key, change.before)
+        return result, assigned
+
+    def _digest_of_call(self, batch: Any, *, is_evaluation: bool) -> int:
+        if is_evaluation:
+            return digest_of(self._process.call(self._recipe.metrics, batch))
+        parameters = self._process.training.parameters.by_name.values()
+        try:
+            loss, weight = split_weight(self._process.call(self._recipe.loss, batch), "loss")
+            if loss.requires_grad:
+                loss.backward()
+            return digest_of([loss.item(), weight, *(digest_of(parameter.grad) for parameter in parameters)])
+        finally:
+            for parameter in parameters:
+                parameter.grad = None
+
+    def load_again(self, of_worker: Any, indices: Indices) -> Any:
+        """Load the micro-batch of task 0 in the rank, where its changes can be seen, and compare it with a worker's."""
+        seed_micro_batch(self._recipe, self._process.step.number, 0)
+        batch = load(self._recipe, self._recipe.data, indices)
+        if digest_of(batch) != digest_of(of_worker):
+            why = "different in a worker than in the rank itself, so the result depends on workers="
+            remedy = (
+                "Let a sample depend only on its index and on the global random number generators, or set workers=0"
+            )
+            self.add_finding("a batch of data", why, remedy)
+        return batch
+
+    # ---- what updates change ----
+
+    def _look_at_updates(self) -> None:
+        shapes = {tuple(one.shape) for one in self._process.training.parameters.by_name.values()} - {()}
+        by_object: dict[str, list[ChangedValue]] = {}
+        for change in self._of_updates.changes():
+            by_object.setdefault(change.path.partition(".")[0].partition("[")[0], []).append(change)
+        for name, changes in by_object.items():
+            if any(_is_training_state(change, shapes) for change in changes):
+                why = f"changed after a step ({changes[0].path}), and not saved: after a failure it has other values"
+                self.add_finding(name, why, "Pass it in state=")
+            elif not all(change.path in self._said for change in changes):
+                self._ask(name, "after_step, after_eval or a hook")
+
+    def _look_at_sampler(self) -> None:
+        sampler, passes = self._recipe.sampler, self._process.step.number // self._recipe.batches.steps_per_pass
+        if sampler and self._sampler_sees_state and not np.array_equal(sampler.draw(passes), sampler.indices(passes)):
+            why = "changed by training within a pass, so a process that takes over would choose other samples"
+            self.add_finding("the result of sampler", why, "Let it read only state that changes at the end of a pass")
+
+    def _ask(self, name: str, user: str) -> None:
+        """Name a change that may or may not matter. This ends no job."""
+        if name not in self._said:
+            self._process.warn(
+                name,
+                f"{name} changes during training and is used by {user}, but is not saved, and each process has its "
+                f"own. Does the result depend on it? Then pass it in state=, and change it in after_step or "
+                "after_eval. If it is only output, wrap it in tg.scratch; a plain number needs a dict for either",
+            )
+
+    # ---- whether all processes have the same data ----
+
+    def compose_comparison(self, ctx: Context) -> None:
+        """Let each process load the same micro-batch. If their variables differ, they also compute its loss."""
+        inputs, results = ctx.allgather("inputs"), ctx.allgather("results")
+        speaks = ctx.task_id == next(iter(self._process.step.contexts))
+        ctx.compose(lambda ins, outs: outs[0].put(self._describe_inputs() if speaks else None), outs=inputs)
+        ctx.compose(lambda ins, outs: outs[0].put(self._compare_inputs(ins[0]) if speaks else None), inputs, results)
+        ctx.compose(self._compare_results if ctx.task_id == 0 else lambda ins, outs: None, ins=results)
+
+    def _first_micro_batch(self) -> Indices:
+        return self._process.training.batches.micro_batch(self._process.step.number, 0)[0]
+
+    def _describe_inputs(self) -> tuple[int, int] | None:
+        recipe, process = self._recipe, self._process
+        if self._data_sees_state:
+            text = "workers= has no effect: data or collate uses the trainer or its state, which a worker would not see"
+            process.warn("workers", text)
+        if len(process.step.contexts) == recipe.tasks:
+            return None
+        seed_micro_batch(recipe, process.step.number, 0)
+        batch, plain = load(recipe, recipe.data, self._first_micro_batch()), (*PLAIN, np.ndarray, torch.Tensor)
+        values = [value for holder in self._of_tasks.holders for value in holder.found.values()]
+        values += [item for value in values if type(value) is list for item in value[:100]]
+        variables = digest_of([value for value in values if isinstance(value, plain)])
+        return digest_of([batch, recipe.batches.samples]), variables
+
+    def _compare_inputs(self, inputs: Any) -> int | None:
+        described = set(filter(None, inputs.get(copy=False)))
+        if len({batch for batch, _ in described}) > 1:
+            if 0 in self._process.step.contexts:
+                self._report_difference("data", "the same indices give another batch")
+        elif len(described) > 1:
+            trial = partial(self._trial, self._recipe.data, self._first_micro_batch(), 0, [])
+            return result if (result := trial()[0]) == trial()[0] else None
+        return None
+
+    def _compare_results(self, ins: Any, outs: Any) -> None:
+        if len(set(ins[0].get()) - {None}) > 1:
+            self._report_difference("loss", "the same batch gives another result")
+
+    def _report_difference(self, subject: str, evidence: str) -> None:
+        remedy = (
+            "Every rank must build the same data, model and tables: set the seeds before any random split or "
+            "initialization, sort sets and directory listings, and do not divide the data among the ranks yourself"
+        )
+        self.add_finding(subject, f"different between the ranks: {evidence}", remedy)
+
+
+@contextmanager
+def _undone(changes: Sequence[ChangedValue]) -> Iterator[None]:
+    current = {holder: holder.read() for holder in {change.holder for change in changes}}
+    for holder, key, before in changes:
+        holder.write(key, before)
+    try:
+        yield
+    finally:
+        for holder, key, _ in changes:
+            holder.write(key, current[holder].get(key, UNSET))
+
+
+def _carries_over(one: Any, other: Any) -> bool:
+    """Return whether two equal calls have left different numbers, which then depend on what was there before."""
+    are_numbers = all(isinstance(value, Number | np.ndarray | torch.Tensor) for value in (one, other))
+    return are_numbers and digest_of(one) != digest_of(other)
+
+
+def _is_training_state(change: ChangedValue, shapes: set[tuple[int, ...]]) -> bool:
+    """Return whether a change is surely more than output: that of a module, a scheduler, a generator or weights."""
+    if isinstance(change.holder, ArrayCopy) and tuple(change.before.shape) in shapes:
+        return True
+    return isinstance(change.holder, StreamPosition) or (change.holder.is_stateful and change.key != "training")

@@ -1,0 +1,139 @@
+"""One run of a trainer, as the engine sees it: a graph with its own audit, and its own way to read checkpoints."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from taskgraph.checkpoints.beginning import POSITION
+from taskgraph.checkpoints.candidates import difference
+from taskgraph.checkpoints.same_name import JobNumber, identity_of
+from taskgraph.engine.site import conclude
+from taskgraph.graph.job import GraphDefinition, Job
+from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder
+from taskgraph.snapshots.replica import Replica
+from taskgraph.state import own_device
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.digest import checksum
+from taskgraph.tasks.framework import Framework, ReplicatedState
+from taskgraph.tasks.task import Task
+from taskgraph.training.audit import TrainerAudit
+from taskgraph.training.environment import advice_on_devices, advice_on_modes, device_use
+from taskgraph.training.handover import Handover
+from taskgraph.training.holders import digest_of
+from taskgraph.training.learner import Learner
+from taskgraph.training.process import TrainingProcess
+from taskgraph.training.resuming import Resumer, beginning_in
+from taskgraph.training.saved import SavedTraining
+from taskgraph.training.settings import ScriptSettings
+from taskgraph.training.trials import SavedTrial, TrialStart, choose
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+_started = defaultdict[object, list[int]](list)
+"""The numbers of the trainers that this program has started, by their place and name."""
+
+
+class TrainerDefinition(GraphDefinition):
+    """Takes the user's objects as they are now."""
+
+    def __init__(self, trainer: Job, process: TrainingProcess) -> None:
+        load_adapters()
+        training, config = process.training, trainer.config
+        if training.parameters.device.type != "cpu":
+            own_device.adopt("torch", training.parameters.device.index or 0)
+        settings = ScriptSettings(training, trainer)
+        training.progress.settings = settings.recorded
+        self._process = process
+        self._saved = SavedTraining(process, trainer, is_readable=config.checkpoint is not None)
+        self._audit = TrainerAudit(process, self._saved, trainer, is_strict=bool(config.strict))
+        self._handover = Handover(process, self._saved)
+        self._resumer = Resumer(training, self._saved, settings)
+        super().__init__(trainer, self._build_learner)
+        self.config = replace(config, needs=replace(config.needs, redivides_state=True))
+
+        self._began: dict[str, int] = {}
+        if config.checkpoint is not None or config.supervised is not None:
+            weights = digest_of(training.parameters.by_name)
+            constants = checksum(repr(sorted(self._audit.constants().items())))
+            self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
+
+    def _build_learner(self, task_id: TaskId) -> Learner:
+        return Learner(self._process, self._saved, self._audit, self._handover)
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        """Choose among the checkpoints of the job's name, and print what the user should know before the start."""
+        advice = conclude(communicator, device_use(self._process.training.parameters.device), advice_on_devices)
+        if communicator is None or communicator.rank == 0:
+            for text in advice + advice_on_modes(self._process.recipe.model) + self._handover.advice():
+                log.warning("%s", text)
+        if (number := self._job._number) is not None:
+            used = _started[identity_of(self._job.config)]
+            self._began[POSITION] = len(used) + 1
+            used.append(conclude(communicator, None, lambda _: self._choose(number, used)))
+            self.config = number.take(used[-1])
+
+    def _choose(self, number: JobNumber, used: list[int]) -> int:
+        config, own = self.config, beginning_in(self._began)
+        assert own is not None and config.epochs is not None
+        trials = {}
+        for job in number.saved_jobs():
+            fits, began = difference(job.manifest, config) is None, beginning_in(job.began)
+            trials[job.number] = SavedTrial(
+                own if began is None and fits and config.inputs else began,
+                job.began.get(POSITION, job.number),
+                job.manifest.written,
+                job.is_finished,
+                fits,
+                (job.manifest.epochs or 0) < config.epochs,
+            )
+        choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
+        if choice.kept is not None:
+            log.warning(
+                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which had other settings. To "
+                "continue that one with the new settings instead, delete %(place)s/%(new)s and pass resume='require'",
+                {"new": number.name(choice.number), "old": number.name(choice.kept), "place": config.checkpoint},
+            )
+        return choice.number
+
+    def joined(self, ranks: JoinedRanks) -> None:
+        """Take note of the other ranks."""
+        self._process.directory = ranks.directory
+        self._handover.ranks, self._handover.local_ranks = ranks.communicator.size, len(ranks.local)
+
+    def audit(self) -> Audit:
+        """Return the audit of the user's functions."""
+        return self._audit
+
+    def recorder(self) -> ReplayRecorder:
+        """Return what records replays."""
+        self._process.sums_locally = False
+        return super().recorder()
+
+    def wrap(self, task_id: TaskId, task: Task) -> Task:
+        """Return the task itself. It seeds the generators only for the user's code."""
+        return task
+
+    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        """Return the state of this process."""
+        self._saved.adopt(())
+        return self._saved
+
+    def replica_of(self, task: Task, framework: Framework) -> Replica:
+        """Return a new task with its protected state."""
+        replica = super().replica_of(task, framework)
+        replica.began, replica.read_checkpoint = self._began, self._resumer.restore
+        return replica
+
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
+        """Complete the user's objects."""
+        codec = self.codec()
+        self._handover.finish([codec.decode(frames) for _, frames in sorted(results.items())], is_main=is_main)
+        super().take_results({task: [] for task in results}, is_main=is_main)

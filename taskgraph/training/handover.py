@@ -1,0 +1,101 @@
+"""Leave the trained model and the whole optimizer on every rank, so that the script can go on as after a plain loop."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+import numpy as np
+import torch
+
+from taskgraph.state.digest import checksum_of_data
+from taskgraph.system.memory import available_memory
+from taskgraph.training.process import TrainingProcess
+from taskgraph.training.saved import SavedTraining
+from taskgraph.training.slices import Slices, return_to_optimizers, size_of
+
+log = logging.getLogger(__name__)
+
+_COPIES = 3
+"""A rank needs room for the state as it arrives and as it is joined, and should not fill its memory with these."""
+
+_without_state = WeakSet[Any]()
+"""The optimizers whose state did not fit."""
+_last_orders = WeakKeyDictionary[Any, object]()
+"""For each trained model: its order of samples, and the weights with which it ended."""
+
+
+class _Part(NamedTuple):
+    """The result of a task. `slices` is None if those of all tasks would not fit into its process."""
+
+    slices: Slices | None
+    model: list[Any] | None
+
+
+class Handover:
+    """The end of one trainer, and the start of the next.
+
+    Attributes
+    ----------
+    ranks, local_ranks
+        The number of ranks with which the job began, in all and on this host.
+    """
+
+    def __init__(self, process: TrainingProcess, saved: SavedTraining) -> None:
+        self._process, self._saved, self._recipe = process, saved, process.recipe
+        self.ranks = self.local_ranks = 1
+        self._has_tasks = False
+
+    def part_of(self, task: int, slices: Slices) -> _Part:
+        """Return the result of a task. Task 0 adds the model, unless every rank has taken part in the last step."""
+        self._has_tasks, totals = True, self._process.step.totals
+        sends_model = task == 0 and self.ranks > (1 if totals is None else totals.processes)
+        model = [np.frombuffer(part, np.uint8) for part in self._saved.copy()] if sends_model else None
+        return _Part(slices if self._has_room(_COPIES * size_of(slices) * self._recipe.tasks) else None, model)
+
+    def _has_room(self, nbytes: int) -> bool:
+        device = self._process.training.parameters.device
+        if device.type == "cuda":
+            cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+            if nbytes > torch.cuda.mem_get_info(device)[0] + cached:
+                return False
+        return nbytes * self.local_ranks <= available_memory()
+
+    def finish(self, parts: Sequence[Any], *, is_main: bool) -> None:
+        """Take what `part_of` has returned for all tasks."""
+        if parts[0].model is not None and not self._has_tasks:
+            self._saved.adopt(())
+            self._saved.load([memoryview(part) for part in parts[0].model])
+        _last_orders[self._recipe.model] = self._order()
+        _without_state.difference_update(self._recipe.optimizers)
+        if all(part.slices is not None for part in parts):
+            return_to_optimizers((part.slices or {} for part in parts), self._process.training.parameters)
+            return
+        _without_state.update(self._recipe.optimizers)
+        if is_main:
+            log.warning(
+                "optimizer.state stays empty, because a copy for every rank would not fit into memory. To train on "
+                "with it, use checkpoint= and give this job more steps"
+            )
+
+    def advice(self) -> list[str]:
+        """Return warnings about what this trainer takes over from an earlier one."""
+        recipe, advice = self._recipe, []
+        is_random = recipe.batches.seed is not None
+        if is_random and recipe.model in _last_orders and _last_orders[recipe.model] == self._order():
+            advice.append(
+                f"this trainer goes on from an earlier one with the same seed={recipe.seed}, so it repeats that one's "
+                "order of samples and its random numbers. Pass another seed="
+            )
+        if not _without_state.isdisjoint(recipe.optimizers):
+            advice.append(
+                "the optimizer starts without the state of the earlier trainer, which did not fit into memory"
+            )
+        return advice
+
+    def _order(self) -> object:
+        last = list(self._recipe.model.parameters())[-2:]  # these tell whether the script has reset the model
+        samples = [checksum_of_data(parameter.detach().flatten()[:1000]) for parameter in last]
+        return self._recipe.batches.seed, self._recipe.batches.samples, samples

@@ -1,0 +1,42 @@
+"""Views between tensors and arrays. Collectives send arrays without a copy, and add them on the host."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+
+def memory_of(tensor: Any) -> Any:
+    """Return the elements of a tensor without gaps in the order of its memory, as a view."""
+    return tensor.detach().as_strided((tensor.numel(),), (1,))
+
+
+def has_no_gaps(tensor: Any) -> bool:
+    """Return whether a tensor is contiguous for some order of its axes."""
+    return bool(tensor.is_contiguous() or tensor.permute(tensor.dim_order()).is_contiguous())
+
+
+def as_tensor(array: NDArray[Any]) -> Any:
+    """Return a tensor in the memory of an array. The caller must not change a read-only one."""
+    if not array.flags.writeable:  # `from_numpy` would warn, and `from_dlpack` needs PyTorch 2.9
+        interface = array.__array_interface__
+        interface["data"] = interface["data"][0], False
+        array = np.asarray(SimpleNamespace(__array_interface__=interface, owner=array))
+    return torch.from_numpy(array)
+
+
+def host_zeros(size: int, dtype: Any, device: Any) -> NDArray[Any]:
+    """Return an array for tensors of a device. NumPy asks for huge pages, which MPI transfers faster."""
+    if device.type == "cuda":
+        return np.asarray(torch.zeros(size, dtype=dtype, device="cpu", pin_memory=True))
+    return np.zeros(size, torch.empty(0, dtype=dtype, device="cpu").numpy().dtype)
+
+
+def is_finite(tensor: Any) -> bool:
+    """Return whether all elements are finite. Their sum tells quickly, unless it overflows."""
+    tensor = tensor.detach()
+    return bool(np.isfinite(tensor.sum().item()) or tensor.isfinite().all())

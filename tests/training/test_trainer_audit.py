@@ -1,0 +1,199 @@
+"""The trainer names what would make a result wrong, and leaves harmless programs alone."""
+
+import itertools
+import math
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, mse_loss
+
+import taskgraph as tg
+from taskgraph.training.environment import DeviceUse, advice_on_devices
+
+DATA = torch.linspace(-1, 2, 96).view(32, 3)
+NOISE = np.random.default_rng(0)
+
+
+def squares(model, x):
+    return model(x).square().mean()
+
+
+def train(model=None, loss=squares, data=DATA, **options):
+    model = model or nn.Linear(3, 3)
+    options = {"batch_size": 8, "tasks": 2, "steps": 12, "strict": True, "progress": "off"} | options
+    return tg.Trainer(model, torch.optim.SGD(model.parameters(), 0.05), data, loss, **options).start()
+
+
+class Layer(nn.Linear):
+    def __init__(self, prepare):
+        super().__init__(3, 3)
+        self.prepare, self.value, self.calls, self.table = prepare, None, 0, torch.ones(2)
+
+    def forward(self, x):
+        return self.prepare(self, super().forward(x))
+
+
+def temporary(self, x):
+    self.value = x.square().mean()
+    return x + self.value
+
+
+def cache(self, x):
+    if len(self.table) < 3:
+        self.table = torch.arange(3.0).cos()
+    return x * self.table
+
+
+def first_scale(self, x):
+    if self.value is None:
+        self.value = x.detach().std()
+    return x / self.value
+
+
+def rare_counter(self, x):
+    self.calls += 1
+    return -x if self.calls == 1000 else x
+
+
+def running_mean(self, x):
+    self.table.lerp_(x.detach().mean(), 0.1)
+    return x - self.table[0]
+
+
+@pytest.mark.parametrize("prepare", [temporary, cache])
+def test_a_temporary_or_a_cache_of_forward_raises_no_alarm(prepare, caplog):
+    assert train(Layer(prepare), eval_data=DATA) == 0
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("prepare", "name"), [(first_scale, "value"), (rare_counter, "calls"), (running_mean, "table")]
+)
+def test_an_attribute_that_forward_carries_over_is_named(prepare, name):
+    with pytest.raises(tg.UsageError, match=rf"NOT PROTECTED.* model\.0\.{name} is"):
+        train(nn.Sequential(Layer(prepare)))
+
+
+def test_output_and_a_cache_of_samples_raise_no_alarm_and_the_checks_leave_no_trace_in_them(caplog, capsys):
+    losses, total = [], 0.0
+
+    class Cached(dict):
+        def __missing__(self, index):
+            return self.setdefault(index, DATA[index])
+
+    def loss(model, indices):
+        nonlocal total
+        value = squares(model, torch.stack([samples[index] for index in indices.tolist()]))
+        losses.append(value.item())
+        total += value.item()
+        print("called")
+        return value
+
+    samples = Cached()
+    assert train(loss=loss, data=range(32)) == 0
+    assert len(losses) == capsys.readouterr().out.count("called") == 24
+    assert total == pytest.approx(sum(losses))
+    assert not caplog.text
+
+
+def test_a_counter_that_changes_only_the_gradient_is_named():
+    warmup = {"calls": 0}
+
+    def loss(model, x):
+        warmup["calls"] += 1
+        value = squares(model, x)
+        return value.detach() + warmup["calls"] * (value - value.detach())
+
+    with pytest.raises(tg.UsageError, match=r"warmup\['calls'\] is changed during training"):
+        train(loss=loss)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_global_generator_of_the_data_is_named(workers, caplog):
+    assert train(collate=lambda rows: torch.stack(rows) + NOISE.normal(), workers=workers, strict=False) == 0
+    assert "NOT PROTECTED: NOISE is a random number generator" in caplog.text
+
+
+def test_a_generator_without_a_seed_is_named():
+    with pytest.raises(tg.UsageError, match="generator without a seed"):
+        train(collate=lambda rows: torch.stack(rows) + np.random.default_rng().normal())
+
+
+def forever(items):
+    while True:
+        yield from items
+
+
+@pytest.mark.parametrize("make", [iter, itertools.cycle, forever])
+def test_a_second_loader_in_the_loss_is_named(make):
+    others = make(torch.utils.data.DataLoader(DATA))
+    with pytest.raises(tg.UsageError, match="others is an iterator"):
+        train(loss=lambda model, x: squares(model, x + next(others)))
+
+
+def test_an_average_outside_of_state_is_named_also_if_it_begins_late():
+    model = nn.Linear(3, 3)
+    average = torch.optim.swa_utils.AveragedModel(model)
+    with pytest.raises(tg.UsageError, match=r"average is changed after a step.* Pass it in state="):
+        train(model, after_step=lambda trainer: trainer.step > 9 and average.update_parameters(model))
+
+
+def test_a_list_that_after_step_fills_is_a_question_and_ends_no_job(caplog):
+    history = []
+    assert train(after_step=lambda trainer: history.append(trainer.metrics["loss"])) == 0
+    assert caplog.text.count("history changes during training") == 1
+
+
+@pytest.mark.parametrize(
+    ("criterion", "advice"),
+    [
+        (lambda y, x: cross_entropy(y, torch.where(x[:, 0] > 1.5, -100, 1)), "return its weight"),
+        (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long(), torch.tensor([1.0, 9, 1])), "return its weight"),
+        (lambda y, x: mse_loss(y, x, reduction="sum") + y.mean(), "returns a sum"),
+        (lambda y, x: mse_loss(y, x, reduction="sum") / len(x), None),
+        (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long()), None),
+    ],
+)
+def test_a_loss_that_is_no_mean_over_samples_gets_one_warning(criterion, advice, caplog):
+    assert train(loss=lambda model, x: criterion(model(x), x), batch_size=7) == 0
+    assert [advice in message for message in caplog.messages] == [True] * bool(advice)
+
+
+def test_a_job_without_any_gradient_fails():
+    with pytest.raises(tg.UsageError, match="no parameter got a gradient in any step"):
+        train(loss=lambda model, x: squares(model, x).detach())
+
+
+def test_dropout_that_is_off_is_named_and_a_frozen_batch_norm_stays_frozen(caplog):
+    model = nn.Sequential(nn.BatchNorm1d(3).eval(), nn.Sequential(nn.Dropout(), nn.Linear(3, 3)).eval())
+    assert train(model, eval_data=DATA) == 0
+    assert "model.1 is trained in evaluation mode" in caplog.text
+    assert model.training and model[0].num_batches_tracked == 0
+
+
+@pytest.mark.parametrize("shards", [True, False])
+def test_weights_that_become_nan_end_the_job_and_reach_no_checkpoint(tmp_path, caplog, shards):
+    def loss(model, x):
+        return squares(model, x) * (math.nan if x.max() == DATA.max() else 1)
+
+    assert train(loss=loss, shuffle=False, checkpoint=tmp_path, checkpoint_every=1, shard_optimizer=shards) == 1
+    assert "step 4 makes model.bias NaN" in caplog.text
+    assert tg.load_checkpoint(tmp_path)[0]["training.model"]["weight"].isfinite().all()
+
+
+@pytest.mark.parametrize("wanted", [True, False])
+def test_kernels_are_deterministic_only_during_the_job(wanted):
+    seen = tg.scratch(set())
+    train(after_step=lambda _: seen.add(torch.is_deterministic_algorithms_warn_only_enabled()), deterministic=wanted)
+    assert seen == {wanted}
+    assert not torch.are_deterministic_algorithms_enabled()
+
+
+def test_ranks_that_share_a_device_are_told_only_if_another_is_idle():
+    def advice(*numbers):
+        return advice_on_devices([DeviceUse("a", (), 2, f"cuda:{number}") for number in numbers])
+
+    assert "2 ranks on a train on cuda:0" in advice(0, 0)[0]
+    assert not advice(0) and not advice(0, 1, 0)

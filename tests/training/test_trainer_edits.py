@@ -1,0 +1,171 @@
+"""A resume after an edit does what a plain loop would with that edit, and the trials of a sweep stay apart."""
+
+import os
+import signal
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+import taskgraph as tg
+from taskgraph.checkpoints import same_name
+from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.training import definition, handover
+
+DATA = torch.linspace(-1, 2, 60).double().sin().view(12, 5)
+SCHEDULES = {
+    "none": lambda optimizer, steps: None,
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "lambda": lambda optimizer, steps: lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps),
+    "cycle": lambda optimizer, steps: lr_scheduler.OneCycleLR(optimizer, optimizer.defaults["lr"], steps + 1),
+}
+
+
+def loss(model, x):
+    return (model(x) - x.cos()).square().mean()
+
+
+class Script:
+    def __init__(
+        self, lr=0.02, steps=10, schedule="none", slope=0.1, frozen=(), order=1, decay=0.0, width=7, **options
+    ):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(5, width), nn.LeakyReLU(slope), nn.Linear(width, 5)).double()
+        for layer in frozen:
+            self.model[layer].requires_grad_(False)
+        trained = [one for one in self.model.parameters() if one.requires_grad][::order]
+        self.optimizer = torch.optim.AdamW(trained, lr, weight_decay=decay)
+        self.schedule, self.steps, self.options = SCHEDULES[schedule](self.optimizer, steps), steps, options
+
+    def train(self, folder, stop_at=None, *, is_new_program=True, **options):
+        if is_new_program:
+            same_name._finished.clear()
+            definition._started.clear()
+        made = self.made = tg.scratch([])
+
+        def after_step(trainer):
+            made.append(trainer.step)
+            if trainer.step == stop_at:
+                os.kill(os.getpid(), signal.SIGUSR1)
+
+        options = (
+            {"batch_size": 12, "tasks": 3, "schedule": self.schedule, "steps": self.steps} | self.options | options
+        )
+        trainer = tg.Trainer(
+            self.model, self.optimizer, DATA, loss, after_step=after_step, checkpoint=folder, **options
+        )
+        assert trainer.start() == (STOPPED_EARLY if stop_at else 0)
+        return self
+
+    def loop(self, steps, *, learns=True):
+        for _ in range(steps):
+            self.model.zero_grad()
+            if learns:
+                loss(self.model, DATA).backward()
+            self.optimizer.step()
+            if self.schedule:
+                self.schedule.step()
+        return self
+
+    def continuing(self, earlier, step):
+        self.loop(step, learns=False).model.load_state_dict(earlier.loop(step).model.state_dict())
+        for own, other in zip(self.model.parameters(), earlier.model.parameters(), strict=True):
+            self.optimizer.state[own] = earlier.optimizer.state[other]
+        return self.loop(self.steps - step)
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one.model.state_dict(), other.model.state_dict(), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("first", "edit", "message"),
+    [
+        ({}, {"lr": 0.005}, "optimizer.param_groups[0]['lr']: 0.02 -> 0.005"),
+        ({"schedule": "cosine"}, {"decay": 0.5}, "['weight_decay']: 0.0 -> 0.5"),
+        ({"schedule": "cosine"}, {"lr": 0.005, "steps": 14}, "schedule.T_max: 10 -> 14"),
+        ({"schedule": "lambda"}, {"steps": 16}, "steps: 10 -> 16; so the learning rate is now 0.015"),
+        ({"schedule": "cycle"}, {"lr": 0.05, "steps": 14}, "['max_lr']: 0.02 -> 0.05"),
+        ({"schedule": "lambda"}, {"schedule": "cosine"}, "LambdaLR -> CosineAnnealingLR"),
+        ({"schedule": "cosine"}, {"schedule": "none"}, "schedule is removed"),
+        ({}, {"schedule": "cosine"}, "schedule: new"),
+        ({}, {"slope": 0.5}, "model.1.negative_slope: 0.1 -> 0.5"),
+        ({}, {"frozen": [0]}, "model.0.bias.requires_grad: True -> False"),
+        ({"frozen": [0]}, {"frozen": []}, "model.0.bias.requires_grad: False -> True"),
+        ({}, {"tasks": 5, "resume": "changed"}, "5 tasks instead of 3"),
+        ({}, {"tasks": 2, "resume": "changed"}, "2 tasks instead of 3"),
+        ({}, {"order": -1}, None),
+        ({"shard_optimizer": False}, {"order": -1}, None),
+        ({"shard_optimizer": False}, {"shard_optimizer": True}, None),
+        ({}, {"shard_optimizer": False}, None),
+    ],
+)
+def test_an_edit_applies_from_the_step_of_the_checkpoint_and_is_listed(tmp_path, caplog, first, edit, message):
+    Script(**first).train(tmp_path, stop_at=4)
+    Script(**first | edit).train(tmp_path, stop_at=7)
+    assert message in caplog.text if message else "resumes after" not in caplog.text
+    caplog.clear()
+    assert_same(Script(**first | edit).train(tmp_path), Script(**first | edit).continuing(Script(**first), 4))
+    assert "resumes after" not in caplog.text
+
+
+def test_an_edited_rate_keeps_the_reductions_of_a_plateau(tmp_path, caplog):
+    for lr, stop_at in (0.02, 3), (0.2, None):
+        script = Script(lr, steps=4)
+        plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
+        script.train(tmp_path, stop_at, schedule=plateau, eval_data=DATA, metrics=lambda model, x: 1.0)
+    assert "with the same factor it is now 0.05" in caplog.text
+    assert script.optimizer.param_groups[0]["lr"] == pytest.approx(0.025)
+
+
+@pytest.mark.parametrize(
+    ("edit", "message"), [({"width": 8}, r"model.0.weight is .*\[8, 5\]"), ({"tasks": 4}, "changed")]
+)
+def test_an_edit_that_does_not_fit_is_refused_and_the_checkpoint_stays(tmp_path, edit, message):
+    Script().train(tmp_path, stop_at=4)
+    with pytest.raises(tg.UsageError, match=message):
+        Script(**edit).train(tmp_path)
+    assert Script().train(tmp_path).made[0] == 5
+
+
+@pytest.mark.parametrize("edit", [{}, {"lr": 0.005, "resume": "require"}, {"lr": 0.005, "resume": "changed"}])
+def test_a_finished_job_goes_on_with_more_steps_and_with_another_rate_on_request(tmp_path, edit):
+    Script(schedule="cosine").train(tmp_path)
+    edit = edit | {"schedule": "cosine", "steps": 15}
+    assert_same(Script(**edit).train(tmp_path), Script(**edit).continuing(Script(schedule="cosine"), 10))
+
+
+def test_otherwise_a_job_with_another_rate_starts_afresh_and_keeps_the_old_checkpoint(tmp_path, caplog):
+    old = Script().train(tmp_path)
+    assert_same(Script(0.005, 15).train(tmp_path), Script(0.005).loop(15))
+    assert "resume='require'" in caplog.text
+    torch.testing.assert_close(
+        tg.load_checkpoint(tmp_path, "training")[0]["training.model"], dict(old.model.state_dict())
+    )
+
+
+def test_a_sweep_that_skips_trials_gives_each_checkpoint_to_its_own(tmp_path):
+    Script(0.3).train(tmp_path, stop_at=2)  # it is given up, as after a divergence
+    assert Script(0.1).train(tmp_path, is_new_program=False).made[0] == 1
+    Script(0.01).train(tmp_path, stop_at=4, is_new_program=False)
+
+    assert Script(0.02).train(tmp_path).made[0] == 1
+    resumed = Script(0.01).train(tmp_path, is_new_program=False)
+    assert resumed.made[0] == 5
+    assert_same(resumed, Script(0.01).loop(10))
+    assert_same(Script(0.001).train(tmp_path, is_new_program=False), Script(0.001).loop(10))
+
+
+def test_a_second_trainer_warns_only_if_it_repeats_the_order(caplog):
+    script = Script().train(None).train(None, seed=1)
+    assert not caplog.text
+    assert_same(script.train(None, seed=1), Script().loop(30))
+    assert "same seed=1" in caplog.text
+
+
+def test_an_optimizer_that_does_not_fit_into_memory_is_named_at_the_end_and_by_the_next_trainer(caplog, monkeypatch):
+    monkeypatch.setattr(handover, "available_memory", lambda: 100)
+    assert not Script().train(None).train(None, seed=1).optimizer.state
+    assert "optimizer.state stays empty" in caplog.text
+    assert "starts without the state" in caplog.text
