@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import make_dataclass
 from typing import Any, cast
 
 from taskgraph.checkpoints.file import OBJECTS, WAITING, Head
@@ -38,13 +38,8 @@ def beginning_in(began: Mapping[str, int]) -> TrialStart | None:
     return TrialStart(*(began[key] for key in TrialStart._fields)) if "rates" in began else None
 
 
-@dataclass
-class FirstTraining:
-    """The replicated object of the first layout, whose paths its checkpoints refer to."""
-
-    model: Any
-    optimizer: Any
-    schedule: Any
+_FirstTraining = make_dataclass("Training", ["model", "optimizer", "schedule"], namespace={"__module__": __name__})
+"""The replicated object of the first layout. Its checkpoints refer to these names."""
 
 
 class _File:
@@ -144,7 +139,7 @@ class Resumer:
     def _restore_first_model(self, file: _File) -> list[str]:
         recipe, progress = self._training.recipe, self._training.progress
         if self._first_layout is None:  # its paths must be those of the untrained objects
-            objects = FirstTraining(recipe.model, recipe.optimizers[0], next(iter(recipe.schedules), None))
+            objects = _FirstTraining(recipe.model, recipe.optimizers[0], next(iter(recipe.schedules), None))
             self._first_layout = ObjectState(NO_TASK, None, {"training": objects})
             self._first_objects = objects
         self._first_layout.from_parts(file.objects(0))
