@@ -10,6 +10,7 @@ each the task of the same checkpoint whose *share* it is.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeAlias
 
@@ -19,6 +20,9 @@ from taskgraph.ids import TaskId
 
 Memory: TypeAlias = "memoryview | bytes | bytearray"
 """A buffer of plain bytes."""
+
+KnownBlocks: TypeAlias = dict[int, list[bytes]]
+"""The digests of the blocks of some parts, by the id of each part. Whoever owns it keeps these parts alive."""
 
 BLOCK = 64 << 10
 """Bytes of a block. The last one of a part may be shorter."""
@@ -60,14 +64,27 @@ class BlockRun(NamedTuple):
 
 
 class BlockIndex:
-    """Finds the blocks of a state by their content."""
+    """Finds the blocks of a state by their content. It reads only the parts that are not `known`, and adds them."""
 
-    def __init__(self, parts: Iterable[Memory]) -> None:
-        self._digests = [_digests(memory) for memory in parts]
-        self._places: dict[bytes, tuple[int, int]] = {}
+    def __init__(self, parts: Sequence[Memory], known: KnownBlocks | None = None) -> None:
+        known = {} if known is None else known
+        known.update({id(memory): _digests(memory) for memory in parts if id(memory) not in known})
+        self._digests = [known[id(memory)] for memory in parts]
+
+    @classmethod
+    def decode(cls, digests: Iterable[bytes]) -> BlockIndex:
+        """Return the index of a state, given the joined digests of the blocks of each part."""
+        index = cls(())
+        index._digests = [[part[at : at + DIGEST] for at in range(0, len(part), DIGEST)] for part in digests]
+        return index
+
+    @cached_property
+    def _places(self) -> dict[bytes, tuple[int, int]]:
+        places: dict[bytes, tuple[int, int]] = {}
         for part, digests in enumerate(self._digests):
             for block, digest in enumerate(digests):
-                self._places.setdefault(digest, (part, block))
+                places.setdefault(digest, (part, block))
+        return places
 
     def encode(self) -> bytes:
         """Return the digests of all blocks, in their order."""

@@ -10,9 +10,18 @@ from taskgraph.checkpoints.inputs import command_line
 from taskgraph.checkpoints.place import without_login
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
 from taskgraph.ids import Epoch
-from taskgraph.protocol.checkpoints import Manifest, Name, base_for_next, inputs_of, number_of, to_remove
+from taskgraph.protocol.checkpoints import (
+    LARGE_BASE,
+    Manifest,
+    Name,
+    base_for_next,
+    in_order,
+    inputs_of,
+    number_of,
+    to_remove,
+)
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
 from taskgraph.protocol.numerics import Numerics
@@ -112,12 +121,30 @@ class CheckpointCatalog:
         """Return True if a checkpoint of this boundary, or of a later one, is complete."""
         return self._written is not None and self._written.boundary >= boundary
 
-    def base(self) -> Name | None:
-        """Return the checkpoint that the next one may build on: one that this process has completed."""
-        newest = None if self._written is None else self._complete.get(self._written)
-        if newest is None or newest.name.run != self._run:
+    def base(self, *, final: bool = False) -> Name | None:
+        """Return the checkpoint that the next one may build on."""
+        if self._written is None:
             return None
-        return base_for_next(newest, self._complete, time.time())
+        is_first = self._written.run != self._run
+        newest = self._resumed() if is_first else self._complete.get(self._written)
+        base = None if newest is None else base_for_next(newest, self._complete, time.time())
+        if base is not None and (is_first or final) and sum(self._complete[base].sizes) <= LARGE_BASE:
+            return None
+        return base
+
+    def _resumed(self) -> Manifest | None:
+        """Return the checkpoint that the run started from, if it is safe to build on.
+
+        It must belong to this user and be the newest, which nobody removes. Damage to another one may lie in its base.
+        """
+        try:
+            self._look()
+        except CheckpointError:
+            return None
+        ordered = in_order(self._complete.values(), frozenset())
+        if not ordered or ordered[0].name != self._written or self._resume_point.useless:
+            return None
+        return ordered[0] if ordered[0].num_tasks == self._config.num_tasks else None
 
     def complete(
         self,

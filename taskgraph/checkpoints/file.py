@@ -323,11 +323,14 @@ class Reader:
             raise CheckpointDamaged(f"the file of task {share.task} lacks its share of part {part}")
         return peer._block(place[0], place[1] + block - share.block, may_be_shared=False)
 
+    def digests(self) -> list[bytes]:
+        """Return the joined digests of the blocks of each part. They are empty before format 3."""
+        return [self._digests[DIGEST * a : DIGEST * b] for a, b in itertools.pairwise(self._first_blocks)]
+
     @cached_property
     def _pieces(self) -> dict[tuple[int, int], bytes]:
         """The digest of each piece, by its part and its first block."""
-        digests = (self._digests[DIGEST * a : DIGEST * b] for a, b in itertools.pairwise(self._first_blocks))
-        return {(piece.part, piece.block): piece.digest for piece in pieces_of(digests)}
+        return {(piece.part, piece.block): piece.digest for piece in pieces_of(self.digests())}
 
     @cached_property
     def _places(self) -> dict[bytes, tuple[int, int]]:

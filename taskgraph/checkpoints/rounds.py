@@ -10,6 +10,7 @@ A job that is about to end, after a signal (`protocol.stopping`) or an error, do
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -37,6 +38,9 @@ POLL_S = 0.05
 AHEAD_S = 0.1
 """How far ahead a requested boundary must lie at least, in seconds."""
 _AGAIN_S = 1.0
+_BASE_WAIT_S = 2.0
+_BASE_NOTE = -1
+"""The note that names the base of the final state. All other notes have the number of a task."""
 
 
 def first_wanted(decision: Decision, config: Config) -> CheckpointWanted | None:
@@ -104,6 +108,7 @@ class CheckpointRounds:
         self._clock = clock
         self._generation = self._root = -1
         self._round: CheckpointWanted | None = None
+        self._requested: set[Epoch] = set()
         self._safe_at: float | None = None
         self._sizes: dict[TaskId, int] = {}
         self._unannounced: Name | None = None
@@ -212,6 +217,7 @@ class CheckpointRounds:
             return
         self.gate.open()
         self._round, self._known_at = first_wanted(decision, self._config), math.inf
+        self._requested = set() if self._round is None else {self._round.boundary}
         self.schedule.begin()
         if self._is_hurried:
             self.hurry()
@@ -243,6 +249,7 @@ class CheckpointRounds:
         return self._want(CheckpointWanted(boundary, self._generation, base=self._catalog.base()))
 
     def _want(self, wanted: CheckpointWanted) -> float:
+        self._requested.add(wanted.boundary)
         write = etcd_keys.request_checkpoint(wanted)
         if not self._coordinator.write(write.entries, absent=write.absent):
             return _AGAIN_S  # the generation is over
@@ -303,7 +310,7 @@ class CheckpointRounds:
             raise CheckpointError(f"the files of tasks {self._missing(name)} were not written within {LIMIT_S:.0f} s")
         return _pause_s(took_s)
 
-    def _are_written(self, name: Name, sizes: dict[TaskId, int], *, has_base: bool = False) -> bool:
+    def _are_written(self, name: Name, sizes: dict[TaskId, int], *, has_base: bool) -> bool:
         """Add the files that have come to `sizes`. Return True if all are there."""
         tasks = range(self._config.num_tasks)
         sizes |= self._catalog.store.arrived(name, (task for task in tasks if task not in sizes), has_base=has_base)
@@ -360,7 +367,36 @@ class CheckpointRounds:
 
     # ---- the end ----
 
-    def end(self, last: Name, history: History, is_patient: Callable[[], bool], *, was_shut_down: bool = False) -> None:
+    def announce_final_base(self, last: Name) -> Name | None:
+        """Choose the base of the final state, and tell the other ranks through the store: etcd may be gone."""
+        # A round may have left files of the same name. Only whole ones can be told from these.
+        is_new = last.generation == self._generation and last.boundary not in self._requested
+        base = self._catalog.base(final=True) if is_new else None
+        with contextlib.suppress(CheckpointError):
+            self._catalog.store.expect(last)
+            self._catalog.store.announce(last, _BASE_NOTE, f"{base}\n".encode())
+        return base
+
+    def await_final_base(self, last: Name) -> Name | None:
+        """Return the base that the root has announced, or None if that takes long: a whole file is always right."""
+        began = self._clock()
+        with contextlib.suppress(CheckpointError):
+            while (waited_s := self._clock() - began) < _BASE_WAIT_S:
+                note = self._catalog.store.announced(last, _BASE_NOTE, is_again=True)
+                if note.endswith(b"\n"):
+                    return Name.parse(note.decode(errors="replace").strip())
+                time.sleep(max(POLL_S, waited_s / 2))
+        return None
+
+    def end(
+        self,
+        last: Name,
+        history: History,
+        is_patient: Callable[[], bool],
+        *,
+        base: Name | None = None,
+        was_shut_down: bool = False,
+    ) -> None:
         """Complete the checkpoint of the final state, and mark the job as finished.
 
         Parameters
@@ -369,10 +405,12 @@ class CheckpointRounds:
             The checkpoint of the final state. All ranks are writing its files.
         is_patient
             Returns False when the wait for these files must end.
+        base
+            The result of `announce_final_base`.
         """
         store, tasks, began = self._catalog.store, range(self._config.num_tasks), self._clock()
         sizes: dict[TaskId, int] = {}
-        while not self._are_written(last, sizes):
+        while not self._are_written(last, sizes, has_base=base is not None):
             if not is_patient():
                 log.warning(
                     "THE FINAL STATE IS NOT KEPT: the files of tasks %s were not written to %s in time",
@@ -382,8 +420,9 @@ class CheckpointRounds:
                 self._catalog.end(last)
                 return
             time.sleep(_pause_s(self._clock() - began))
-        sizes |= store.arrived(last, tasks, has_base=False)  # those seen first may have been of a round, and replaced
+        if base is None:  # the files seen first may have been of a round, and replaced
+            sizes |= store.arrived(last, tasks, has_base=False)
         self._catalog.was_shut_down = was_shut_down
-        self._catalog.complete(last, history, tuple(sizes[task] for task in tasks), final=True)
+        self._catalog.complete(last, history, tuple(sizes[task] for task in tasks), base=base, final=True)
         self.on_written(last, self._clock() - began, sum(sizes.values()))
         self._catalog.end(None if self.busy == last else self.busy)  # a round may have asked for the last boundary

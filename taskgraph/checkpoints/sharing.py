@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-from taskgraph.checkpoints.blocks import PIECE_BYTES, BlockIndex, BlockPiece, Memory, holders_of, shares_of
+from taskgraph.checkpoints.blocks import PIECE_BYTES, BlockIndex, BlockPiece, KnownBlocks, Memory, holders_of, shares_of
 from taskgraph.checkpoints.file import WAITING, Head
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.ids import TaskId
@@ -58,14 +58,20 @@ class Neighbors(NamedTuple):
 
 
 def write_tasks(
-    store: CheckpointStore, name: Name, files: Sequence[TaskFile], base: Name | None, neighbors: Neighbors | None = None
+    store: CheckpointStore,
+    name: Name,
+    files: Sequence[TaskFile],
+    base: Name | None,
+    neighbors: Neighbors | None = None,
+    known: KnownBlocks | None = None,
 ) -> bool:
     """Write some files of a checkpoint. Return False as soon as one of them is no longer good.
 
-    Without `neighbors` this process speaks for itself.
+    Without `neighbors` this process speaks for itself. `known` gains the parts of the large files.
     """
+    known = {} if known is None else known
     began = time.monotonic()
-    large = {file.head.task: _cut(file) for file in files if _is_large(file.head)}
+    large = {file.head.task: _cut(file, known) for file in files if _is_large(file.head)}
     own: dict[range, Note] = {}
     for head, _, _ in files:
         first, pieces = head.task // GROUP * GROUP, large[head.task][1] if head.task in large else []
@@ -86,8 +92,8 @@ def _is_large(head: Head) -> bool:
     return head.num_tasks > 1 and sum(head.lengths) >= PIECE_BYTES
 
 
-def _cut(file: TaskFile) -> tuple[BlockIndex, list[BlockPiece]]:
-    blocks = BlockIndex(file.parts)
+def _cut(file: TaskFile, known: KnownBlocks) -> tuple[BlockIndex, list[BlockPiece]]:
+    blocks = BlockIndex(file.parts, known)
     # The last checkpoint of a job has no waiting calls, and may replace files that had them.
     return blocks, [one for one in blocks.pieces() if file.head.parts[one.part] != WAITING]
 

@@ -15,12 +15,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
-import numpy as np
 from greenlet import getcurrent
 
 from taskgraph.checkpoints.blocks import Memory
 from taskgraph.checkpoints.catalog import CheckpointCatalog
-from taskgraph.checkpoints.file import Head, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.file import Head, describe, parts_of_file
+from taskgraph.checkpoints.private_copies import PrivateCopies
 from taskgraph.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
 from taskgraph.checkpoints.sharing import TaskFile, write_tasks
 from taskgraph.checkpoints.stop_signals import StopSignals
@@ -48,7 +48,6 @@ from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.system.transport import Transport
-from taskgraph.tasks.device_memory import DeviceMemory
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +92,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._last: tuple[Name, Tasks] | None = None
         self._locate = locate
         self._recent: tuple[Name, Tasks] | None = None
+        self._copies = PrivateCopies()
         self._pace, self._copy_due = Pace(), 0.0
         self._calls_done: dict[TaskId, int] = {}
         self._boundary = first
@@ -296,7 +296,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _copy_all(self, order: do.TakeSnapshot, replicas: Replicas, *, final: bool) -> tuple[Name, Tasks]:
         name = Name(order.boundary, self._run, 0)
-        copies: dict[int, tuple[Memory, object]] = {}  # by id: tasks have the very same parts of replicated state
+        copies: dict[int, tuple[Memory, object]] = {}
         return name, [
             self._copy(name, replicas, snapshot.task, committed_called, copies, final=final)
             for snapshot, committed_called in zip(order.snapshots, order.committed_called, strict=True)
@@ -312,12 +312,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         *,
         final: bool,
     ) -> tuple[Head, list[Memory]]:
-        parts = replicas.parts(task)
-        for at, part in enumerate(parts):
-            if isinstance(part, np.ndarray | DeviceMemory):
-                if id(part) not in copies:
-                    copies[id(part)] = memory_of(part.copy(order="K")), part
-                parts[at] = copies[id(part)][0]
+        parts = self._copies.of(task, replicas.parts(task), copies)
         kept, contents = parts_of_file(describe(replicas[task].state), parts, final=final)
         head = Head(
             job=self._config.name,
@@ -350,7 +345,7 @@ class SingleProcessCheckpoints(NoSnapshots):
     def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False) -> None:
         self._prepare()
         store = self._catalog.store
-        base = None if final else self._catalog.base()
+        base = None if self._catalog.newest == name else self._catalog.base(final=final)
         store.prepare(name)
         write_tasks(store, name, [TaskFile(head, parts, self._on_progress) for head, parts in tasks], base)
         sizes = store.sizes(name)

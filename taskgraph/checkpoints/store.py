@@ -380,14 +380,16 @@ class CheckpointStore:
         ----------
         base
             A complete checkpoint without a base. The file leaves out what the file there contains, if that is at least
-            half of the state, and if this object has written it.
+            half of the state.
         blocks
             The digests of the parts, if the caller has them.
         """
         name = Name(head.boundary, head.run, head.generation)
         now = blocks or BlockIndex(parts)
         known = {at: index for at, index in self._indices.get(head.task, {}).items() if at == base}
-        if base in known:
+        if base is not None and sum(head.lengths) >= BLOCK:
+            if base not in known:
+                known[base] = self._read_index(base, head.task)
             based = replace(head, base=str(base), runs=known[base].find(now, head.shares))
             total, own = own_bytes(head), own_bytes(based)
             if own <= total / 2 and total - own >= BLOCK:
@@ -398,6 +400,14 @@ class CheckpointStore:
         if is_written and not head.base:
             self._indices[head.task] = {**known, name: now}
         return is_written
+
+    def _read_index(self, name: Name, task: TaskId) -> BlockIndex:
+        """Return the blocks of a file that another process has written; none if it cannot be read."""
+        with contextlib.suppress(CheckpointError):
+            if (manifest := self.manifest(name)) is not None and task < manifest.num_tasks:
+                with self.open_task(manifest, task) as reader:
+                    return BlockIndex.decode(reader.digests())
+        return BlockIndex(())
 
     def announce(self, name: Name, first: TaskId, note: bytes) -> None:
         """Leave a note for other hosts (`checkpoints.sharing`). They may see a part of it, and no crash needs it."""
@@ -420,9 +430,11 @@ class CheckpointStore:
         with self._converted_errors(f"write the manifest of {manifest.name}"):
             self._sync(directory)  # once for the files of all tasks
             self._put_bytes(self._file(manifest.name, MANIFEST), manifest.encode())
+        # The final state may have replaced the incremental files of a round at its boundary by whole ones.
+        leftovers = (_DIGESTS, _CHANGES) if manifest.final and manifest.base is None else (_DIGESTS,)
         with contextlib.suppress(Exception):  # they do no harm, and the checkpoint is complete
             for file in self._files(manifest.name):
-                if file.startswith(_DIGESTS):
+                if file.startswith(leftovers):
                     self._fs.rm_file(self._file(manifest.name, file))
 
     def finish(self, origin: str, note: bytes = b"") -> None:

@@ -16,7 +16,9 @@ from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Manifest, Name, few, template_of
+from taskgraph.protocol.shared_pieces import Digest
 from taskgraph.snapshots.notes import committed_called_of
+from taskgraph.snapshots.pieces import StoredPiece
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.snapshots.shared_parts import contents_of
@@ -49,6 +51,7 @@ class TaskFiles:
         self._num_tasks = num_tasks
         self._declared: dict[TaskId, TaskDescription] = {}
         self._kept: dict[tuple[TaskId, int], TaskDescription] = {}
+        self._blocks_of_pieces: dict[Digest, list[bytes]] = {}
         self.handed_over: Mapping[TaskId, HandedOver] = {}
         self._reader = CheckpointReader(store, num_tasks)
 
@@ -115,13 +118,22 @@ class TaskFiles:
             A file could not be written.
         """
         files = []
+        pieces: dict[Digest, StoredPiece] = {}
         for task in tasks:
-            if not may_go_on() or (file := self._file(name, task, may_go_on, final)) is None:
+            if not may_go_on() or (file := self._file(name, task, may_go_on, final, pieces)) is None:
                 return False
             files.append(file)
-        return write_tasks(self._store, name, files, base, Neighbors(of_host, self._slots.path) if of_host else None)
+        ids = {digest: id(piece.memory) for digest, piece in pieces.items()}
+        known = {ids[digest]: blocks for digest, blocks in self._blocks_of_pieces.items() if digest in ids}
+        neighbors = Neighbors(of_host, self._slots.path) if of_host else None
+        is_written = write_tasks(self._store, name, files, base, neighbors, known)
+        if is_written:  # or else a piece may have been overwritten while it was hashed
+            self._blocks_of_pieces = {digest: known[key] for digest, key in ids.items() if key in known}
+        return is_written
 
-    def _file(self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool) -> TaskFile | None:
+    def _file(
+        self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool, pieces: dict[Digest, StoredPiece]
+    ) -> TaskFile | None:
         if (handed := self.handed_over.get(task)) is not None and not generations_before(name.generation):
             description = self._description(task, handed.form)
             return TaskFile(
@@ -129,7 +141,7 @@ class TaskFiles:
             )
         slots = self._slots
         held = slots.find(task, name.boundary)  # of any generation: an earlier one wrote the snapshots resumed from
-        found = Refusal.GONE if held is None else contents_of(slots, held)
+        found = Refusal.GONE if held is None else contents_of(slots, held, pieces)
         if found is Refusal.DAMAGED:
             raise CheckpointError(f"the snapshot of task {task} in shared memory does not match its checksum")
         if held is None or isinstance(found, Refusal):

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import astuple
 
+from taskgraph.checkpoints.blocks import PIECE_BYTES
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
 from taskgraph.checkpoints.schedule import END_S, JOIN_S
@@ -364,7 +365,8 @@ class CheckpointThread:
         commit_point, _ = self._commits.read()
         name = Name(commit_point.end_boundary, self._run, decision.generation)
         began = time.monotonic()
-        why = self._write_files(name, None, decision, self._moves)
+        base = self._final_base(name)
+        why = self._write_files(name, base, decision, self._moves)
         own_s = time.monotonic() - began
         if why is not None:
             log.info("rank=%d boundary=%d the final state was not written: %s", self._rank, name.boundary, why)
@@ -377,10 +379,20 @@ class CheckpointThread:
                 name,
                 self._history,
                 lambda: time.monotonic() < until and self._moves(),
+                base=base,
                 was_shut_down=self._was_shut_down,
             )
         except CheckpointError as error:
             log.warning("%s; the next run of this name may resume from its last checkpoint", error)
+
+    def _final_base(self, name: Name) -> Name | None:
+        """Return the checkpoint that the final files may build on. A host with little state does not ask for it."""
+        if self._complete is None:
+            return None
+        if self._is_root:
+            return self._rounds.announce_final_base(name)
+        nbytes = sum(one.size for one in self._slots.inventory() if one.boundary == name.boundary)
+        return self._rounds.await_final_base(name) if nbytes >= PIECE_BYTES else None
 
     def _request_stop(self, number: signal.Signals) -> None:
         """Request the end of the job. Called in a signal handler."""

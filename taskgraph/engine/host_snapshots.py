@@ -125,6 +125,7 @@ class HostSnapshots:
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
         stored: dict[int, tuple[Digest, object]] = {}  # by id: tasks have the very same pieces of replicated state
+        hashed = replicas.replicated.take_hashed()
         for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True):
             task, boundary, generation, exit_status = snapshot
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
@@ -133,7 +134,8 @@ class HostSnapshots:
                 parts = replicas.parts(task)
                 if shared := {at: id(parts[at]) for at in replica.shared_parts}:
                     if new := {key: parts[at] for at, key in shared.items() if key not in stored}:
-                        digests = self._packs.add(boundary, generation, list(map(as_piece, new.values())))
+                        known = [hashed[key].digest if key in hashed else None for key in new]
+                        digests = self._packs.add(boundary, generation, list(map(as_piece, new.values())), known)
                         stored.update(zip(new, zip(digests, new.values(), strict=True), strict=True))
                     parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
                     noted |= REFERENCES

@@ -250,6 +250,9 @@ KEEP = 2
 MAX_BASE_AGE_S = 86400.0
 """No checkpoint builds on an older one. Scratch filesystems purge files by age, and would take the base of them all."""
 
+LARGE_BASE = 16 << 20
+"""Up to this size of the base, in bytes, the first and the final checkpoint of a run contain the whole state."""
+
 
 def in_order(manifests: Iterable[Manifest], finished: Set[str], epochs: int | None = None) -> list[Manifest]:
     """Return the checkpoints that a job may resume from, the best first.

@@ -10,6 +10,8 @@ Rule 2: the holder of the lock waits for no other rank. So a rank may wait for i
 Rule 3: a slot for packs has an owner only while it is made or written. Any rank frees it, and any writes it next.
 Rule 4: a digest is computed from the stored bytes, so it fits them even if another thread changes the source.
 Rule 5: no slot is written while a process keeps arrays in it, as a shared lock on the file of that slot shows.
+Rule 6: a piece is not copied to a place that still holds it from the slot's previous pack. The *seal* at the end of the
+slot proves that this pack was written completely, and that no process has taken the slot since.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from taskgraph import trace
 from taskgraph._native.slots import SHARED
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Epoch, Generation
-from taskgraph.protocol.shared_pieces import Digest
+from taskgraph.protocol.shared_pieces import DIGEST_BYTES, Digest
 from taskgraph.snapshots.pages import in_background
 from taskgraph.snapshots.pieces import INDEX_ENTRY, PieceIndex, offsets_in_pack
 from taskgraph.snapshots.slot_file import SlotMemory
@@ -47,6 +49,10 @@ Piece: TypeAlias = "NDArray[np.uint8] | DeviceMemory"
 _CHUNK = 256 << 10
 """So many bytes are hashed while their copy is still in the cache."""
 _PAGE = 4096
+_CYCLES_PER_PACK = 2
+"""The cycle of a slot advances when it is taken, and when writing begins."""
+_REFRESH = 64
+"""A slot is rewritten completely once in this many packs, so that a flipped bit does not spoil all later snapshots."""
 _NAPS_S = 0.00005, 0.002
 """The first pause of a rank that waits for the lock, and the longest."""
 
@@ -65,6 +71,14 @@ def digest_of(piece: Piece | memoryview) -> Digest:
     return hasher.digest()
 
 
+def may_equal(piece: Piece, copy: NDArray[np.uint8]) -> bool:
+    """Return True if a sample of a piece matches a copy, so that hashing it will probably save copying it."""
+    if isinstance(piece, DeviceMemory) or len(piece) != len(copy):
+        return False
+    stride = len(copy) // 64 | 1  # odd, to sample each byte of a number
+    return piece[::stride].tobytes() == copy[::stride].tobytes()
+
+
 def _copy(piece: Piece, target: NDArray[np.uint8]) -> Digest:
     if isinstance(piece, DeviceMemory):
         piece.read_into(target)
@@ -74,6 +88,31 @@ def _copy(piece: Piece, target: NDArray[np.uint8]) -> Digest:
         target[start : start + _CHUNK] = piece[start : start + _CHUNK]
         hasher.update(target.data[start : start + _CHUNK])
     return hasher.digest()
+
+
+def _size_of_pack(lengths: Sequence[int]) -> int:
+    return offsets_in_pack(lengths)[-1] + DIGEST_BYTES
+
+
+def _seal(index: bytes, slot: int, cycle: int) -> Digest:
+    return xxhash.xxh3_128_digest(b"%d %d " % (slot, cycle) + index)
+
+
+def _left_in(memory: NDArray[np.uint8], count: int, slot: int, cycle: int) -> dict[int, Digest]:
+    """Return the pieces of a slot's previous pack by their offsets, if it is intact and had `count` pieces (rule 6)."""
+    index = memory[: INDEX_ENTRY.size * count].tobytes()
+    is_sealed = memory[-DIGEST_BYTES:].tobytes() == _seal(index, slot, cycle - _CYCLES_PER_PACK)
+    if not (index and is_sealed) or cycle // _CYCLES_PER_PACK % _REFRESH == 0:
+        return {}
+    digests, lengths = zip(*INDEX_ENTRY.iter_unpack(index), strict=True)
+    return dict(zip(offsets_in_pack(lengths), digests, strict=False))
+
+
+def _put(piece: Piece, digest: Digest | None, place: NDArray[np.uint8], left: Digest | None) -> Digest:
+    """Copy a piece, unless it equals the one that is `left` in its place. Return its digest."""
+    if left is not None and may_equal(piece, place) and (digest or digest_of(piece)) == left:
+        return left
+    return _copy(piece, place)
 
 
 class Packs:
@@ -98,18 +137,21 @@ class Packs:
 
     # ---- writing ----
 
-    def add(self, boundary: Epoch, generation: Generation, pieces: Sequence[Piece]) -> list[Digest]:
-        """Make sure that the host has these pieces of a boundary. Return their digests."""
+    def add(
+        self, boundary: Epoch, generation: Generation, pieces: Sequence[Piece], known: Sequence[Digest | None] = ()
+    ) -> list[Digest]:
+        """Make sure that the host has these pieces of a boundary. Return their digests, some of which may be known."""
+        known = known or [None] * len(pieces)
         self._table.frees_shared = True
         if not self.index.at(boundary):
             with self._lock(generation, waits=False) as is_locked:
                 if is_locked and not self.index.at(boundary):
-                    return self._write(boundary, generation, pieces)
-        digests = list(map(digest_of, pieces))
+                    return self._write(boundary, generation, pieces, known)
+        digests = [digest or digest_of(piece) for piece, digest in zip(pieces, known, strict=True)]
         if self._missing(boundary, digests):
             with self._lock(generation):
                 if missing := self._missing(boundary, digests):
-                    written = self._write(boundary, generation, [pieces[at] for at in missing.values()])
+                    written = self._write(boundary, generation, [pieces[at] for at in missing.values()], list(missing))
                     stored = dict(zip(missing, written, strict=True))
                     return [stored.get(digest, digest) for digest in digests]
         return digests
@@ -118,9 +160,13 @@ class Packs:
         held = self.index.at(boundary)
         return {digest: at for at, digest in enumerate(digests) if digest not in held}
 
-    def _write(self, boundary: Epoch, generation: Generation, pieces: Sequence[Piece]) -> list[Digest]:
-        lengths = [piece.nbytes for piece in pieces]
-        *offsets, size = offsets_in_pack(lengths)
+    def _write(
+        self, boundary: Epoch, generation: Generation, pieces: Sequence[Piece], known: Sequence[Digest | None]
+    ) -> list[Digest]:
+        # The largest come first, so that they stay in place when the length of a pickle changes.
+        order = sorted(range(len(pieces)), key=lambda at: -pieces[at].nbytes)
+        lengths = [pieces[at].nbytes for at in order]
+        size = _size_of_pack(lengths)
         slot = self._take_free(size)
         slot = self._make(size) if slot is None else slot
         try:
@@ -128,17 +174,21 @@ class Packs:
             if (cycle := self._table.begin(slot, generation)) < 0:
                 raise EpochAborted
             memory = self._map(slot)
-            places = (memory[offset : offset + length] for offset, length in zip(offsets, lengths, strict=True))
-            digests = list(map(_copy, pieces, places))
-            index = b"".join(map(INDEX_ENTRY.pack, digests, lengths))
+            left = _left_in(memory, len(pieces), slot, cycle)
+            digests = {
+                at: _put(pieces[at], known[at], memory[offset : offset + pieces[at].nbytes], left.get(offset))
+                for at, offset in zip(order, offsets_in_pack(lengths), strict=False)
+            }
+            index = b"".join(map(INDEX_ENTRY.pack, digests.values(), lengths))
             memory.data[: len(index)] = index
+            memory.data[-DIGEST_BYTES:] = _seal(index, slot, cycle)
             trace.reached("snapshot.middle")
             checksum, parts = zlib.crc32(index), len(pieces)
             if self._table.complete(slot, cycle, generation, boundary, generation, 0, 0, checksum, parts):
                 raise EpochAborted
         finally:
             self._table.disown(slot)
-        return digests
+        return [digests[at] for at in range(len(pieces))]
 
     @contextmanager
     def _lock(self, generation: Generation, *, waits: bool = True) -> Iterator[bool]:
@@ -211,7 +261,7 @@ class Packs:
     def reserve(self, lengths: Sequence[int], generation: Generation) -> None:
         """Make sure that the host has all slots for packs with pieces of these lengths."""
         self._table.frees_shared = True
-        size = offsets_in_pack(lengths)[-1]
+        size = _size_of_pack(lengths)
         if size not in self._reserved:
             with self._lock(generation):
                 rooms = [room for room, _, _ in self._free()] + [pack.size for pack in self._slots.inventory(SHARED)]

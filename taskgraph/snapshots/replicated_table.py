@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+import numpy as np
+
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.agreement import not_replicated
 from taskgraph.protocol.messages import Restore
 from taskgraph.snapshots.definition import UserTasks
+from taskgraph.snapshots.hashed import Hashed, reusing
+from taskgraph.snapshots.packs import as_piece, digest_of
 from taskgraph.snapshots.replica import Replica
-from taskgraph.tasks.framework import ReplicatedState
+from taskgraph.tasks.framework import SHORTEST_PIECE, ReplicatedState
 
 
 class ReplicatedTable:
@@ -25,6 +29,7 @@ class ReplicatedTable:
         self._user_tasks = user_tasks
         self._states: dict[ReplicatedId, ReplicatedState] = {}
         self.in_use: list[ReplicatedId] = []
+        self._hashed: dict[int, Hashed] = {}
 
     def __getitem__(self, replicated: ReplicatedId) -> ReplicatedState:
         return self._states[replicated]
@@ -36,12 +41,27 @@ class ReplicatedTable:
             self._states[replicated] = self._user_tasks.replicate(replicated, build)
         return self._states[replicated]
 
+    def digests(self, replicated: ReplicatedId) -> Mapping[str, int]:
+        """Return the checksums by which replicas are compared, and hash the pieces of the snapshot that follows."""
+        state = self._states[replicated]
+        arrays = [part for part in state.save().parts if isinstance(part, np.ndarray) and part.nbytes >= SHORTEST_PIECE]
+        hashed = {id(array): Hashed(array, digest_of(as_piece(array))) for array in arrays}
+        self._hashed |= hashed
+        with reusing(hashed.values()):
+            return state.digests()
+
+    def take_hashed(self) -> dict[int, Hashed]:
+        """Return the arrays that `digests` has hashed, by id, and forget them: they hold for one boundary only."""
+        hashed, self._hashed = self._hashed, {}
+        return hashed
+
     def clear(self) -> None:
         """Drop all objects."""
         self._states.clear()
 
     def adopt(self, restore: Restore, kept: Mapping[TaskId, Replica]) -> dict[TaskId, Replica]:
         """Drop the objects that a generation cannot use. Return those of the kept tasks that refer to none of them."""
+        self._hashed.clear()
         restored = [snapshot.task for snapshot in restore.snapshots]
         from_scratch = restore.rebuild if restore.checkpoint is None else ()
 

@@ -17,6 +17,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.snapshots.hashed import hash_of
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
 from taskgraph.state.draws import reduce_without_draws
@@ -167,7 +168,7 @@ def checksum(value: Any) -> int:
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         lead = repr((value.shape, value.dtype.str)).encode()
         flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
-        return xxhash.xxh3_64_intdigest(lead) ^ (xxhash.xxh3_64_intdigest(flat.data) if flat.size else 0)
+        return xxhash.xxh3_64_intdigest(lead) ^ (hash_of(flat) if flat.size else 0)
     try:
         text = repr(value)
     except ValueError:  # Python refuses to print an integer of more than 4300 digits

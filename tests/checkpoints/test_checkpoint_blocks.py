@@ -70,9 +70,14 @@ def test_a_later_checkpoint_has_only_what_changed_and_reads_as_a_whole(tmp_path)
         reader.verify()
 
 
-def test_who_has_not_written_the_base_writes_the_whole_state(tmp_path):
+def test_a_process_builds_on_a_base_that_another_has_written_unless_it_is_unreadable(tmp_path):
+    store = CheckpointStore(str(tmp_path), "job")
     make(CheckpointStore(str(tmp_path), "job"), [state_of(0)], FIRST)
-    assert make(CheckpointStore(str(tmp_path), "job"), [state_of(1)], SECOND, base=FIRST).sizes[0] > 10 * BLOCK
+    later = make(store, [state_of(1)], SECOND, base=FIRST)
+    assert later.sizes[0] < 2 * BLOCK
+    assert read(store, later)[0] == state_of(1)["data"].tobytes()
+    (tmp_path / "job" / str(FIRST) / "task-0").write_bytes(b"")
+    assert make(store, [state_of(1)], THIRD, base=FIRST).sizes[0] > 10 * BLOCK
 
 
 def test_the_whole_state_is_written_where_most_of_it_has_changed_and_is_a_base_itself(tmp_path):

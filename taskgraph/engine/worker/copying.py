@@ -89,7 +89,7 @@ class Copying:
     def digest_replicas(self, action: do.DigestReplicas) -> RankActions:
         """Compute the digests of replicated objects."""
         began = time.monotonic()
-        digests = {one: self._replicas.replicated[one].digests() for one in action.objects}
+        digests = {one: self._replicas.replicated.digests(one) for one in action.objects}
         self._saving_s += time.monotonic() - began
         return self._member.digested(digests)
 
