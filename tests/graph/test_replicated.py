@@ -198,7 +198,7 @@ def test_a_flipped_bit_is_named_and_undone(mpirun):
 
 
 def test_replicas_that_disagree_again_end_the_job_and_reach_no_checkpoint(mpirun, tmp_path):
-    env = {"TASKGRAPH_CHECKPOINT": str(tmp_path)}
+    env = {"TASKGRAPH_CHECKPOINT": str(tmp_path), "TASKGRAPH_PROTECT_EVERY": "10"}
     done = mpirun.run(PROGRAM, ranks=2, args=["--flip", "always"], env=env)
     assert done.status == 1, done
     assert re.search("no majority .* Likely causes", done.stderr)
