@@ -29,7 +29,7 @@ class ReplicatedTable:
         self._user_tasks = user_tasks
         self._states: dict[ReplicatedId, ReplicatedState] = {}
         self.in_use: list[ReplicatedId] = []
-        self._hashed: dict[int, Hashed] = {}
+        self._hashed: dict[ReplicatedId, list[Hashed]] = {}
 
     def __getitem__(self, replicated: ReplicatedId) -> ReplicatedState:
         return self._states[replicated]
@@ -45,15 +45,14 @@ class ReplicatedTable:
         """Return the checksums by which replicas are compared, and hash the pieces of the snapshot that follows."""
         state = self._states[replicated]
         arrays = [part for part in state.save().parts if isinstance(part, np.ndarray) and part.nbytes >= SHORTEST_PIECE]
-        hashed = {id(array): Hashed(array, digest_of(as_piece(array))) for array in arrays}
-        self._hashed |= hashed
-        with reusing(hashed.values()):
+        self._hashed[replicated] = [Hashed(array, digest_of(as_piece(array))) for array in arrays]
+        with reusing(self._hashed[replicated]):
             return state.digests()
 
     def take_hashed(self) -> dict[int, Hashed]:
         """Return the arrays that `digests` has hashed, by id, and forget them: they hold for one boundary only."""
         hashed, self._hashed = self._hashed, {}
-        return hashed
+        return {id(one.array): one for of_object in hashed.values() for one in of_object}
 
     def clear(self) -> None:
         """Drop all objects."""

@@ -18,7 +18,7 @@ from taskgraph.protocol.messages import Copy, RankActions, Topic
 from taskgraph.record.activity import counts_as
 from taskgraph.snapshots.copies import ArrivedCopy, are_pieces, decode_copy
 from taskgraph.snapshots.replicas import Replicas
-from taskgraph.snapshots.snapshot_interface import SnapshotStore
+from taskgraph.snapshots.snapshot_interface import NoSnapshots, SnapshotStore
 from taskgraph.system.transport import Transport
 
 
@@ -89,7 +89,8 @@ class Copying:
     def digest_replicas(self, action: do.DigestReplicas) -> RankActions:
         """Compute the digests of replicated objects."""
         began = time.monotonic()
-        digests = {one: self._replicas.replicated.digests(one) for one in action.objects}
+        table, saves = self._replicas.replicated, not isinstance(self._snapshots, NoSnapshots)
+        digests = {one: table.digests(one) if saves else table[one].digests() for one in action.objects}
         self._saving_s += time.monotonic() - began
         return self._member.digested(digests)
 
