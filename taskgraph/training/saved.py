@@ -17,6 +17,7 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.snapshots.replicas import copy_of_part
+from taskgraph.snapshots.set_aside import set_aside
 from taskgraph.state.entries import Missing, Shortcuts, Slot, entries_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.opaque import opaque_among
@@ -111,7 +112,7 @@ class SavedTraining(ReplicatedState):
         with _explained():
             self._objects = _Objects(process.training, trainer)
         self.is_restored, self._is_untouched = False, True
-        self._start: list[bytearray] | None = None
+        self._start: Sequence[Stored] | None = None
         self._saved: ObjectParts | None = None
         self._last_update: tuple[Epoch, int] | None = None
 
@@ -131,7 +132,8 @@ class SavedTraining(ReplicatedState):
         if step or self.is_restored:
             return
         if self._is_untouched:
-            self._start = self.copy()
+            with _explained():
+                self._start = set_aside(self._objects.save(is_readable=False).parts)
         elif self._start is None:
             raise TaskgraphError("the job has to start over, but its initial weights are gone: run the program again")
         else:
