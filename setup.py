@@ -136,6 +136,7 @@ def _add_numpy(modules: list[Extension]) -> None:
     for module in modules:
         module.include_dirs.append(np.get_include())
         module.define_macros.append(("NPY_NO_DEPRECATED_API", "NPY_2_0_API_VERSION"))
+        module.define_macros.append(("NPY_TARGET_VERSION", "NPY_2_0_API_VERSION"))  # NumPy 2.0 hides newer functions
         # A pointer of the wrong kind is what a wrong declaration in Cython looks like in C.
         module.extra_compile_args.append("-Werror=incompatible-pointer-types")
         if "-O" not in os.environ.get("CFLAGS", ""):

@@ -14,5 +14,6 @@ git ls-files -z --cached --others --exclude-standard | tar --null --files-from -
 cd "$home/source"
 unset VIRTUAL_ENV MPICC
 export PATH="$home/env/bin:$PATH" MPICH_CC=gcc OMPI_CC=gcc CC=gcc
+pip install --quiet 'setuptools>=77'  # an old package may have brought an older one
 pip install --quiet --no-build-isolation --editable . pytest pytest-timeout hypothesis tqdm
 python -m pytest -m '' "${tests[@]}"
