@@ -17,6 +17,7 @@ from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.placement import assign, workers_among
 from taskgraph.rank.probes.injection import refuse_in_one_process
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.state.adapter import load_adapters
 from taskgraph.testing.functions import run_function
 from taskgraph.testing.loopback import Loopback, LoopbackTransport
 
@@ -82,6 +83,7 @@ def run(
     primaries = program.place(workers_among(ranks, config.backups, config.placement)).primaries
     layout = assign(config.num_tasks, [HERE] * ranks, config.backups, config.placement, primaries)
     decision = initial_decision(dict.fromkeys(range(ranks), HERE), layout)
+    load_adapters()  # the threads would race for them
     network = Loopback(ranks)
     results: dict[Rank, int] = {}
     errors: list[BaseException] = []
