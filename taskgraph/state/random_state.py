@@ -174,7 +174,7 @@ def seed_all(seed: int) -> None:
     """Seed the process's generators with a number of 128 bits."""
     random.seed(seed)
     # `random` is a Mersenne Twister too, and would give the same numbers for the same words.
-    np.random.seed([*np.frombuffer(seed.to_bytes(16, "little"), "<u4"), 1])
+    np.random.seed(np.frombuffer((seed | 1 << 128).to_bytes(20, "little"), "<u4"))
     for generators in libraries.generators.values():
         if hasattr(generators, "seed"):
             cast(GeneratorsOfDevices, generators).seed(seed >> 65)

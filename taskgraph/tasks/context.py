@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any, Protocol, SupportsFloat, overload
 
 import numpy as np
@@ -27,8 +26,7 @@ from taskgraph.tasks.replicated import (
     UpdateCall,
     check_function,
     check_inputs,
-    is_update_of,
-    may_block,
+    meeting_for,
     reach_update,
 )
 from taskgraph.tasks.task_messenger import TaskMessenger
@@ -351,15 +349,17 @@ class Context:
             raise UsageError(f"update: task {self._task} has no replicated state named {name!r:.60}; it has {known}")
         state, inputs = self._replicated[name], _several(ins)
         check_inputs(name, inputs)
-        group, ids = state.id.group, [channel.id for channel in inputs]
-        earlier = [end.id for processor in self.composed() for end in processor.ins]
-        number = sum(is_update_of(group, channel) for channel in earlier)
+        earlier = tuple([end.id for processor in self.composed() for end in processor.ins])
         function_name = getattr(getattr(function, "func", function), "__name__", "function")
-        tag = f"{number} of {state.id} by {function_name}({', '.join(map(str, ids))})"
-        kind = "joint update" if may_block(group, earlier + ids) else "local update"
-        meeting = self._collective(kind, tag, group, None, "sum", 0)
+        number, kind, tag = meeting_for(state.id, function_name, tuple([channel.id for channel in inputs]), earlier)
+        meeting = self._collective(kind, tag, state.id.group, None, "sum", 0)
+        call = UpdateCall(function, self.epoch, number, copy, rng)
+
+        def update(ins: Sequence[Any], outs: Sequence[Any]) -> None:  # `compose` is faster for this than for a partial
+            state.update(call, ins, outs)
+
         self.compose(reach_update, outs=meeting)
-        self.compose(partial(state.update, UpdateCall(function, self.epoch, number, copy, rng)), (meeting, *inputs))
+        self.compose(update, (meeting, *inputs))
 
     @property
     def rng(self) -> np.random.Generator:

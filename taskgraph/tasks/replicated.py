@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, Protocol
 
 from taskgraph.errors import UsageError
@@ -72,6 +72,19 @@ def check_function(name: str, function: Any) -> None:
                 f"the update of {name!r} refers to a task or its context, but runs once for all tasks of a process: "
                 "give a plain function or a static method, and pass constants with functools.partial"
             )
+
+
+@lru_cache(256)
+def meeting_for(
+    replicated: ReplicatedId,
+    function: str,
+    ins: tuple[CollectiveId, ...],
+    earlier: tuple[ChannelId | CollectiveId, ...],
+) -> tuple[int, str, str]:
+    """Return the number of an update, and the kind and tag of its collective, given the task's earlier in channels."""
+    number = sum(is_update_of(replicated.group, channel) for channel in earlier)
+    kind = "joint update" if may_block(replicated.group, earlier + ins) else "local update"
+    return number, kind, f"{number} of {replicated} by {function}({', '.join(map(str, ins))})"
 
 
 def is_update_of(group: Sequence[int], channel: ChannelId | CollectiveId) -> bool:
