@@ -16,6 +16,11 @@ def double_precision():
     torch.set_default_dtype(torch.float32)
 
 
+def files_of_torch(folder):
+    """Return variables that keep PyTorch's own temporary files from counting as left behind by a job."""
+    return {"TMPDIR" if torch.__version__ < "2.10" else "TORCHINDUCTOR_CACHE_DIR": str(folder)}
+
+
 def undisturbed(make):
     found = built(make, 0.2)
     assert trainer_of(found).start() == 0
@@ -39,7 +44,7 @@ def check_resume(make, folder):
 
 def check_kill(mpirun, program, make, folder, every=4):
     env = {"TASKGRAPH_FAULTS": "kill rank=0 epoch=7", "TASKGRAPH_PROTECT_EVERY": str(every)}
-    env["TORCHINDUCTOR_CACHE_DIR"] = str(folder)
+    env |= files_of_torch(folder)
     env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(Path(__file__).parents[1])}
     done = mpirun.run(Path(program), ranks=3, args=[make.__name__], env=env, cwd=folder, ulfm=True, timeout_s=240)
     assert done.status == 0, done

@@ -155,7 +155,7 @@ def normalized_and_pruned(dropout):
     nn.utils.spectral_norm(model[0])
     nn.utils.parametrizations.weight_norm(model[3])
     prune.l1_unstructured(model[5], "weight", 0.3)
-    return simple(model, labelled(60))
+    return simple(model)
 
 
 @recipe

@@ -56,7 +56,8 @@ def check_objects(model: Any, optimizers: Sequence[Any], schedules: Sequence[Any
     for optimizer in optimizers or [None]:
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise UsageError(
-                f"optimizer must be a torch.optim.Optimizer or a list of them, not {type(optimizer).__name__}"
+                f"optimizer must be a torch.optim.Optimizer or a list of them, not {type(optimizer).__name__}: "
+                "for any other kind, protect your loop with tg.steps"
             )
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError(

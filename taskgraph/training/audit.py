@@ -23,7 +23,7 @@ import torch
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
-from taskgraph.protocol.paths import listed
+from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.gaps import Gap
@@ -32,13 +32,15 @@ from taskgraph.training.batches import Indices
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
 from taskgraph.training.losses import split_weight
+from taskgraph.training.parameters import modules_of
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.scan import GENERATORS, Scan
+from taskgraph.training.tensors import has_no_gaps, memory_of
 
 log = logging.getLogger(__name__)
 
-_MOST_FINDINGS = 8
+_MOST_FINDINGS, _SAMPLE = 8, 256
 _DEPENDS = "the result depends on the number of ranks, and differs after a failure"
 _DRAW_GLOBALLY = "Draw from the global generators (torch.rand, np.random.rand, random.random), which the trainer seeds"
 _MAKE_A_BUFFER = (
@@ -92,6 +94,11 @@ class TrainerAudit:
         if primaries and primaries[0].id == 0:
             for gap in self._saved.gaps():
                 self.add_finding(gap.subject, gap.why, gap.remedy)
+            for name, module in modules_of(self._recipe).items():
+                if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.max_norm is not None:
+                    why = f"changed by the forward pass, because of max_norm={module.max_norm}: {_DEPENDS}"
+                    remedy = f"Remove max_norm, and call weight.data.renorm_(2, 0, {module.max_norm}) in after_step"
+                    self.add_finding(f"{name}.weight", why, remedy)
         return sys.maxsize
 
     def look(self, epoch: Epoch) -> Epoch:
@@ -139,6 +146,17 @@ class TrainerAudit:
 
     def _watch(self) -> None:
         self._before, self._unseeded = self._scan(), seeds.unseeded_generators()
+        self._weights = self._sample_weights()
+
+    def _sample_weights(self) -> dict[str, bytes]:
+        samples = {}
+        for name, parameter in self._process.training.parameters.by_name.items():
+            if type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided and has_no_gaps(parameter):
+                sample = memory_of(parameter)[:: parameter.numel() // _SAMPLE | 1]
+                samples[name] = (
+                    sample.clone(memory_format=torch.contiguous_format).cpu().view(torch.uint8).numpy().tobytes()
+                )
+        return samples
 
     # ---- what a micro-batch changes ----
 
@@ -155,6 +173,7 @@ class TrainerAudit:
                 self._report_untestable(change)
         changes = [change for change in changes if change.holder.can_write and change.path not in self._said]
         trial = partial(self._trial, data, indices, number)
+        self._look_at_weights(trial)
         if seeds.unseeded_generators() != self._unseeded and trial([])[0] != trial([])[0]:
             why = "used by loss or data, so a repeated step gives another result"
             self.add_finding("a random number generator without a seed", why, _DRAW_GLOBALLY)
@@ -162,6 +181,20 @@ class TrainerAudit:
             self._test(changes, trial)
         self._look_at_updates()
         self._look_at_sampler()
+
+    def _look_at_weights(self, trial: Callable[[Sequence[ChangedValue]], object]) -> None:
+        """Name the weights that each call changes anew. A mask that is applied again and again does no harm."""
+        parameters, now = self._process.training.parameters.by_name, self._sample_weights()
+        if self.reasons or not (changed := differing(self._weights, now)):
+            return
+        copies = {name: parameters[name].detach().clone() for name in changed}
+        trial([])
+        moved = differing(now, self._sample_weights())
+        for name, copy in copies.items():
+            parameters[name].data.copy_(copy)
+        if moved:
+            why = f"changed by each call of loss, and so once for each micro-batch of a process: {_DEPENDS}"
+            self.add_finding(listed(moved), why, "Make that change in after_step")
 
     def _report_untestable(self, change: ChangedValue) -> None:
         if isinstance(change.holder.target, GENERATORS):
@@ -275,7 +308,7 @@ class TrainerAudit:
     def compose_comparison(self, ctx: Context) -> None:
         """Let each process load the same micro-batch. If their variables differ, they also compute its loss."""
         inputs, results = ctx.allgather("inputs"), ctx.allgather("results")
-        speaks = ctx.task_id == next(iter(self._process.step.contexts))
+        speaks = self._process.is_first(ctx.task_id) or not self._process.tasks_cooperate
         ctx.compose(lambda ins, outs: outs[0].put(self._describe_inputs() if speaks else None), outs=inputs)
         ctx.compose(lambda ins, outs: outs[0].put(self._compare_inputs(ins[0]) if speaks else None), inputs, results)
         ctx.compose(self._compare_results if ctx.task_id == 0 else lambda ins, outs: None, ins=results)
@@ -288,7 +321,7 @@ class TrainerAudit:
         if self._data_sees_state:
             text = "workers= has no effect: data or collate uses the trainer or its state, which a worker would not see"
             process.warn("workers", text)
-        if len(process.step.contexts) == recipe.tasks:
+        if process.tasks_cooperate and len(process.step.contexts) == recipe.tasks:
             return None
         seed_micro_batch(recipe, process.step.number, 0)
         batch, plain = load(recipe, recipe.data, self._first_micro_batch()), (*PLAIN, np.ndarray, torch.Tensor)

@@ -29,8 +29,8 @@ class BatchPlan:
     sampler
         Returns the samples of a pass, given its number. It takes the place of shuffling.
     version
-        A job keeps the version with which it began. Version 1 stores the order of any number of samples, and may leave
-        a task with a single sample.
+        A job keeps the version with which it began. Version 1 stores the order of any number of samples, may leave a
+        task with a single sample, and lets a task without samples keep its buffers.
     """
 
     samples: int

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
+
+from taskgraph.protocol.paths import listed
+from taskgraph.training.holders import digest_of
+
+_OF_BATCH_NORM = "running_mean", "running_var", "num_batches_tracked"
 
 
 class PackedBuffers(NamedTuple):
@@ -88,6 +93,22 @@ def unpack(packed: PackedBuffers) -> dict[str, Any]:
         for (name, shape), part in zip(shapes.items(), parts, strict=True):
             buffers[name] = part if len(shape) == 1 else part.view(shape)
     return buffers
+
+
+def digests_of(buffers: Mapping[str, Any]) -> dict[str, int]:
+    """Return the digests of a task's buffers, without those of BatchNorm, which have no effect on training."""
+    return {name: digest_of(buffer) for name, buffer in buffers.items() if not name.endswith(_OF_BATCH_NORM)}
+
+
+def advice_on_buffers(tasks: Sequence[Mapping[str, int]]) -> str | None:
+    """Return a warning if the buffers of some tasks have different digests."""
+    if not (names := [name for name in tasks[0] if len({task.get(name) for task in tasks}) > 1]):
+        return None
+    return (
+        f"the forward pass updates the buffers {listed(names)} from its samples. Each task has its own copy, which "
+        "sees only its own micro-batches, so the result differs from a plain loop's. To avoid that, use tasks=1, "
+        "learn these values by their gradient, or write a graph that sums the updates"
+    )
 
 
 def _strides(tensor: Any) -> tuple[int, ...]:

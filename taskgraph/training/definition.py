@@ -6,7 +6,8 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from taskgraph.checkpoints.beginning import POSITION
 from taskgraph.checkpoints.candidates import difference
@@ -22,7 +23,7 @@ from taskgraph.state.digest import checksum
 from taskgraph.tasks.framework import Framework, ReplicatedState
 from taskgraph.tasks.task import Task
 from taskgraph.training.audit import TrainerAudit
-from taskgraph.training.environment import advice_on_devices, advice_on_modes, device_use
+from taskgraph.training.environment import advice_on_devices, advice_on_hooks, advice_on_modes, device_use
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
@@ -39,6 +40,8 @@ log = logging.getLogger(__name__)
 
 _started = defaultdict[object, list[int]](list)
 """The numbers of the trainers that this program has started, by their place and name."""
+_interrupted = WeakKeyDictionary[Any, tuple[object, dict[str, int]]]()
+"""The place, the name and the beginning of each job that has not finished, by its first optimizer."""
 
 
 class TrainerDefinition(GraphDefinition):
@@ -60,7 +63,10 @@ class TrainerDefinition(GraphDefinition):
         self.config = replace(config, needs=replace(config.needs, redivides_state=True))
 
         self._began: dict[str, int] = {}
-        if config.checkpoint is not None or config.supervised is not None:
+        job, began = _interrupted.get(process.recipe.optimizers[0], (None, {}))
+        if job == identity_of(config):  # another attempt with half-trained objects, whose changes are no edits
+            self._began, self._resumer.applies_edits = began, False
+        elif config.checkpoint is not None or config.supervised is not None:
             weights = digest_of(training.parameters.by_name)
             constants = checksum(repr(sorted(self._audit.constants().items())))
             self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
@@ -70,15 +76,19 @@ class TrainerDefinition(GraphDefinition):
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name, and print what the user should know before the start."""
+        self._process.tasks_cooperate = True  # a replay does not get here
         advice = conclude(communicator, device_use(self._process.training.parameters.device), advice_on_devices)
         if communicator is None or communicator.rank == 0:
-            for text in advice + advice_on_modes(self._process.recipe.model) + self._handover.advice():
+            model = self._process.recipe.model
+            advice += advice_on_modes(model) + advice_on_hooks(model, self.config.num_tasks)
+            for text in advice + self._handover.advice():
                 log.warning("%s", text)
         if (number := self._job._number) is not None:
             used = _started[identity_of(self._job.config)]
             self._began[POSITION] = len(used) + 1
             used.append(conclude(communicator, None, lambda _: self._choose(number, used)))
             self.config = number.take(used[-1])
+            _interrupted[self._process.recipe.optimizers[0]] = identity_of(self._job.config), self._began
 
     def _choose(self, number: JobNumber, used: list[int]) -> int:
         config, own = self.config, beginning_in(self._began)
@@ -114,7 +124,7 @@ class TrainerDefinition(GraphDefinition):
 
     def recorder(self) -> ReplayRecorder:
         """Return what records replays."""
-        self._process.sums_locally = False
+        self._process.tasks_cooperate = False
         return super().recorder()
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
@@ -134,6 +144,7 @@ class TrainerDefinition(GraphDefinition):
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
         """Complete the user's objects."""
+        _interrupted.pop(self._process.recipe.optimizers[0], None)
         codec = self.codec()
         self._handover.finish([codec.decode(frames) for _, frames in sorted(results.items())], is_main=is_main)
         super().take_results({task: [] for task in results}, is_main=is_main)

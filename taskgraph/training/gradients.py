@@ -13,6 +13,7 @@ from functools import partial, reduce
 from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
@@ -26,11 +27,15 @@ Span: TypeAlias = tuple[int, int]
 
 
 class FlatGradient(NamedTuple):
-    """The sum of a subtree: its sliced and its whole parameters, and whether each of them has a gradient."""
+    """The sum of a subtree: its sliced and its whole parameters, and whether each of them has a gradient.
 
-    rows: NDArray[Any]
-    whole: NDArray[Any]
+    If it `is_total`, this process runs all tasks. Nothing has to travel then, so it has tensors instead of arrays.
+    """
+
+    rows: Any
+    whole: Any
     used: list[bool]
+    is_total: bool
 
 
 class _Buffer(NamedTuple):
@@ -105,7 +110,7 @@ class Gradients:
                 total, other = other, total
             total.add(other.tensors)
         self._begun.remove(subtree)
-        return self._flat(self._buffers[subtree], total)
+        return self._flat(subtree, total)
 
     def _backward(self, loss: Any, total: _Sum) -> None:
         def take(number: int, parameter: Any) -> None:
@@ -132,15 +137,17 @@ class Gradients:
             self._buffers[subtree] = _Buffer(on_host, flat, views)
         return self._buffers[subtree]
 
-    def _flat(self, buffer: _Buffer, total: _Sum) -> FlatGradient:
+    def _flat(self, subtree: Span, total: _Sum) -> FlatGradient:
+        buffer, is_total = self._buffers[subtree], subtree == (0, self._layout.tasks)
         used = [number in total.tensors for number in range(len(buffer.views))]
         for view, is_used in zip(buffer.views, used, strict=True):
             if not is_used:
                 view.fill_(-0.0)  # adding +0.0 would change the sign of another task's -0.0
-        if self._device.type != "cpu":
+        if self._device.type != "cpu" and not is_total:
             torch.from_numpy(buffer.on_host).copy_(buffer.on_device)
-        rows = buffer.on_host[: self._matrix_size].reshape(self._layout.tasks, -1)
-        return FlatGradient(rows, buffer.on_host[self._matrix_size :], used)
+        flat = buffer.on_device if is_total else buffer.on_host
+        rows = flat[: self._matrix_size].reshape(self._layout.tasks, self._matrix_size // self._layout.tasks)
+        return FlatGradient(rows, flat[self._matrix_size :], used, is_total)
 
 
 def views_of(flat: Any, parameters: Sequence[Any]) -> list[Any]:
@@ -156,18 +163,22 @@ def _accumulates_once(loss: Any) -> bool:
 
 
 def take_sparse(parameter: Any) -> Any:
-    """Take the gradient of an embedding as its indices and values. A tied one has a dense gradient, which stays so."""
+    """Take the gradient of an embedding as arrays of its indices and bytes. That of a tied one stays dense."""
     gradient, parameter.grad = parameter.grad, None
-    return (gradient._indices(), gradient._values()) if gradient.is_sparse else gradient
+    if not gradient.is_sparse:
+        return gradient
+    return gradient._indices().cpu().numpy(), gradient._values().cpu().contiguous().view(torch.uint8).numpy()
 
 
 def join_sparse(parameter: Any, parts: Sequence[Any]) -> Any:
     """Return the sum of what `take_sparse` has returned in several tasks."""
-    terms = [part for part in parts if torch.is_tensor(part)]
+    terms = [part.clone() for part in parts if torch.is_tensor(part)]
     if rows := [part for part in parts if not torch.is_tensor(part)]:
-        indices, values = zip(*rows, strict=True)
+        indices = torch.from_numpy(np.concatenate([part[0] for part in rows], axis=1))
+        values = torch.from_numpy(np.concatenate([part[1] for part in rows]))
+        values = values.view(parameter.dtype) if len(values) else parameter.new_empty(0, *parameter.shape[1:])
         joined = torch.sparse_coo_tensor(
-            torch.cat(indices, 1), torch.cat(values), parameter.shape, check_invariants=False
+            indices, values, parameter.shape, device=parameter.device, check_invariants=False
         )
         terms.append(joined if joined.is_cpu else joined.coalesce())  # a GPU adds repeated rows in any order
     return reduce(torch.add, terms)

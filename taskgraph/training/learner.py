@@ -11,7 +11,6 @@ A step composes only the collectives that it needs.
 from __future__ import annotations
 
 from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.batches import BatchPlan, Indices
-from taskgraph.training.buffers import pack
+from taskgraph.training.buffers import advice_on_buffers, digests_of, pack
 from taskgraph.training.evaluation import Scores
 from taskgraph.training.handover import Handover
 from taskgraph.training.loading import load, seed_micro_batch
@@ -72,22 +71,23 @@ class Learner(Task):
 
     def _compose_step(self, ctx: Context, step: int) -> None:
         layout = self._training.layout
-        sums, totals = {}, ctx.allreduce("totals")
-        if layout.sliced:
-            sums["rows"] = ctx.reduce_scatter("rows")
+        totals = ctx.allreduce("totals")
+        sums = [ctx.reduce_scatter("rows")] if layout.sliced else []
         if layout.whole:
-            sums["whole"] = ctx.allreduce("whole")
+            sums.append(ctx.allreduce("whole"))
         if layout.sparse:
-            sums["sparse"] = ctx.allgather("sparse")
+            sums.append(ctx.allgather("sparse"))
         if step < _COMPARED_STEPS or step.bit_count() == 1:
-            sums["divisors"] = ctx.allgather("divisors")
+            sums.append(ctx.allgather("divisors"))
+        if step < 2 and self._training.buffers:
+            sums.append(ctx.allgather("digests"))
         buffers = [ctx.broadcast("buffers")] if self._training.buffers else []
         changes = [ctx.allgather("changes")] if layout.sliced else []
 
-        ctx.compose(partial(self.differentiate, sums), outs=list(sums.values()))
+        ctx.compose(self.differentiate, outs=sums)
         if buffers and self._id == 0:
             ctx.compose(self.send_buffers, outs=buffers)
-        ctx.compose(partial(self.receive, sums), ins=list(sums.values()), outs=totals)
+        ctx.compose(self.receive, ins=sums, outs=totals)
         ctx.compose(self.step, ins=totals, outs=changes)
         ctx.update(self._process.finish_step, "training", changes + buffers, copy=False)
 
@@ -116,9 +116,9 @@ class Learner(Task):
 
     # ---- a step ----
 
-    def differentiate(self, names: Any, ins: Any, outs: Any) -> None:
+    def differentiate(self, ins: Any, outs: Any) -> None:
         """Put the weighted gradient of the micro-batch."""
-        process, training, ends = self._process, self._training, dict(zip(names, outs, strict=True))
+        process, training, ends = self._process, self._training, {end.tag: end for end in outs}
         indices, share = training.batches.micro_batch(process.step.number, self._id)
         for name in training.progress.replaced_buffers:
             self.buffers.pop(name, None)
@@ -128,6 +128,8 @@ class Learner(Task):
                 loss, weight, divisors = self._forward(indices, is_compared="divisors" in ends)
             factor = share if weight is None else weight
             flat, sparse = process.differentiate(self._id, loss, factor)
+        if not share and training.batches.version > 1:
+            self.buffers.clear()  # they have missed a forward pass, and catch up with the model's
         if self._is_audited:
             self._audit.after_micro_batch(self._recipe.data, indices, 0)
 
@@ -137,13 +139,14 @@ class Learner(Task):
             weight=weight or 0.0,
             weighted=weight is not None,
             unweighted=loss is not None and weight is None,
-            processes=self._id == next(iter(process.step.contexts)),
+            processes=process.is_first(self._id),
         )
         values = {
-            "rows": ABSENT if flat is None else flat.rows,
-            "whole": ABSENT if flat is None else flat.whole,
+            "rows": ABSENT if flat is None or flat.is_total else flat.rows,
+            "whole": ABSENT if flat is None or flat.is_total else flat.whole,
             "sparse": sparse,
             "divisors": divisors,
+            "digests": digests_of(self.buffers) if share and "digests" in ends else None,
         }
         for name, end in ends.items():
             end.put(values[name], copy=False)
@@ -169,27 +172,30 @@ class Learner(Task):
         """Put this task's buffers, for the model."""
         outs[0].put(pack(self.buffers))
 
-    def receive(self, names: Any, ins: Any, outs: Any) -> None:
+    def receive(self, ins: Any, outs: Any) -> None:
         """Take the summed gradient, and put this task's totals, followed by a flag for each dense parameter."""
-        process, totals, ends = self._process, self._totals, dict(zip(names, ins, strict=True))
+        process, totals, ends = self._process, self._totals, {end.tag: end for end in ins}
         if not process.step.has_received:
-            common = {name: end.get() for name, end in ends.items() if name != "rows"}
+            common = {name: end.get(copy=False) for name, end in ends.items() if name != "rows"}
             process.receive(common.get("whole"), common.get("sparse", ()))
-            if "divisors" in common and (advice := advice_on_weights(list(filter(None, common["divisors"])))):
-                process.warn("weights", advice)
+            for name, advise in ("divisors", advice_on_weights), ("digests", advice_on_buffers):
+                if name in common and (advice := advise([one for one in common[name] if one is not None])):
+                    process.warn(name, advice)
         if "rows" in ends:
-            row = torch.from_numpy(ends["rows"].get()).to(self._training.parameters.device)
-            process.step.rows[self._id] = row, self.slices
+            total = process.step.total
+            row = torch.from_numpy(ends["rows"].get()) if total is None else total.rows[self._id]
+            process.step.rows[self._id] = row.to(self._training.parameters.device), self.slices
         if self._recipe.clip_norm is not None:
             totals = totals._replace(squared_norm=process.squared_norm(self._id))
         outs[0].put(np.array([*totals, *self._used], float))
 
     def step(self, ins: Any, outs: Any) -> None:
         """Put what the optimizer changes in this task's row. The first task of a process steps the rows of all."""
-        if self._process.step.totals is None:
+        step = self._process.step
+        if step.totals is None:
             self._process.step_rows(ins[0].get().tolist())
         if outs:
-            outs[0].put(self._process.step.rows.pop(self._id)[0].cpu().numpy(), copy=False)
+            outs[0].put(step.rows[self._id][0].cpu().numpy() if step.total is None else 0, copy=False)
 
     def evaluate(self, ins: Any, outs: Any) -> None:
         """Put the scores of this task's share of the samples."""

@@ -23,7 +23,7 @@ from taskgraph.training.layout import CHUNK_ON_CPU
 from taskgraph.training.loading import Workers, on_device
 from taskgraph.training.parameters import has_hooks, takes_sparse
 from taskgraph.training.sliced_step import SlicedStep, in_dtype_of
-from taskgraph.training.slices import Slices, return_to_optimizers
+from taskgraph.training.slices import Slices, return_to_optimizers, state_withheld
 from taskgraph.training.tensors import as_tensor
 from taskgraph.training.training import Training
 
@@ -57,18 +57,21 @@ class CurrentStep:
     ----------
     contexts
         Those of the tasks that this process runs.
+    total
+        The summed gradient, if this process runs all tasks.
     totals, used
         The sums over all tasks, and whether each dense parameter has a gradient.
     whole
         The summed gradients of the parameters that are not sliced, by name.
     rows
-        The summed row of each task, with its slices, until its changes are sent.
+        The summed row of each task, with its slices. Once it is stepped, it holds its changes.
     scale
         The factor that turns a sum into the clipped mean.
     """
 
     number: int
     contexts: dict[int, Context] = field(default_factory=dict)
+    total: FlatGradient | None = None
     has_received: bool = False
     totals: Totals | None = None
     used: Sequence[float] = ()
@@ -87,15 +90,15 @@ class TrainingProcess:
         runs the same code, or because the call is only a check.
     directory
         That of the job on this host, under a launcher.
-    sums_locally
-        False if a replay is recorded, which needs what each task contributes by itself.
+    tasks_cooperate
+        False while a replay is recorded or played. What a task puts must then not depend on the others in its process.
     """
 
     def __init__(self, training: Training, trainer: object) -> None:
         self.training, self.recipe, self._trainer = training, training.recipe, trainer
         self.step = CurrentStep(-1)
         self.output: Context | None = None
-        self.sums_locally, self.uses_workers = True, bool(self.recipe.workers)
+        self.tasks_cooperate, self.uses_workers = False, bool(self.recipe.workers)
         self.directory: Path | None = None
         self._workers: Workers | None = None
         self._gradients: Gradients | None = None
@@ -115,6 +118,10 @@ class TrainingProcess:
         if self.step.number != ctx.epoch:
             self.step = CurrentStep(ctx.epoch)
         self.step.contexts[ctx.task_id] = ctx
+
+    def is_first(self, task: int) -> bool:
+        """Return whether a task is the one that speaks for this process."""
+        return self.tasks_cooperate and task == next(iter(self.step.contexts))
 
     def warn(self, subject: str, text: str) -> None:
         """Print a warning once, in the process of task 0."""
@@ -143,7 +150,7 @@ class TrainingProcess:
         """Differentiate `factor` times a loss. Return what `Gradients.add` does, and the sparse gradients."""
         parameters, layout = self.training.parameters, self.training.layout
         if self._gradients is None or self._revision != self.training.revision:
-            self._gradients = Gradients(parameters, layout, self.step.contexts if self.sums_locally else ())
+            self._gradients = Gradients(parameters, layout, self.step.contexts if self.tasks_cooperate else ())
             self._sliced_step = SlicedStep(parameters, layout)
             self._untrained = sorted(parameters.by_name.keys() - {*layout.dense, *layout.sparse})
             self._revision = self.training.revision
@@ -151,6 +158,8 @@ class TrainingProcess:
             if parameter.grad is not None:  # the loss function has called ``backward`` itself, for a further term
                 parameter.grad = parameter.grad * factor if factor else None
         flat = self._gradients.add(task, loss * factor if factor else None)
+        if flat is not None and flat.is_total:
+            self.step.total = flat
         for name in self._untrained:
             if parameters.by_name[name].grad is not None:
                 parameters.by_name[name].grad = None
@@ -167,7 +176,8 @@ class TrainingProcess:
         step.has_received = True
         if whole is not None:
             tensors = [parameters.by_name[name] for name in layout.whole]
-            views = views_of(as_tensor(whole).to(parameters.device), tensors)
+            flat = as_tensor(whole) if step.total is None else step.total.whole
+            views = views_of(flat.to(parameters.device, copy=True), tensors)  # aligned alike in every process
             step.whole = dict(zip(layout.whole, views, strict=True))
         for name in layout.sparse:
             if parts := [task[name] for task in sparse if name in task]:
@@ -210,7 +220,10 @@ class TrainingProcess:
         """Change the weights, given the changes of all rows and the buffers of task 0, if there are such."""
         recipe, step = self.recipe, self.step
         if training.layout.sliced:
-            self._sliced_step.apply(values[0], step.used)
+            rows = (
+                step.rows.pop(task)[0] if task in step.rows else as_tensor(row) for task, row in enumerate(values[0])
+            )
+            self._sliced_step.apply(rows, step.used)
         buffers = unpack(values[-1]) if training.buffers else {}
         training.buffers.fill(buffers)
         training.progress.replaced_buffers = ()
@@ -259,7 +272,8 @@ class TrainingProcess:
                 schedule.step()
         self.training.progress.step = step.number + 1
         if recipe.after_step is not None:
-            recipe.after_step(self._trainer)
+            with state_withheld(self._sliced_step.optimizers):
+                recipe.after_step(self._trainer)
         if recipe.evaluates_after(step.number + 1):
             self._modes = {module: module.training for module in recipe.model.modules()}
             recipe.model.eval()
@@ -271,7 +285,8 @@ class TrainingProcess:
     def _conclude(self, tasks: Sequence[Scores]) -> None:
         recipe, metrics = self.recipe, means_of(tasks)
         if recipe.after_eval is not None:
-            own = checked_metrics(recipe.after_eval(self._trainer, metrics | joined(tasks)))
+            with state_withheld(self._sliced_step.optimizers):
+                own = checked_metrics(recipe.after_eval(self._trainer, metrics | joined(tasks)))
             metrics = own | {name: mean for name, mean in metrics.items() if name not in own}
         self._log({f"eval_{name}": value for name, value in metrics.items()})
         for schedule in recipe.schedules:

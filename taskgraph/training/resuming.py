@@ -71,6 +71,7 @@ class Resumer:
 
     def __init__(self, training: Training, saved: SavedTraining, settings: ScriptSettings) -> None:
         self._training, self._saved, self._settings = training, saved, settings
+        self.applies_edits = True
         self._notes: list[str] = []
         self._first_layout: ObjectState | None = None
         parameters = training.parameters
@@ -105,6 +106,8 @@ class Resumer:
         state = self._saved.read(file.objects(0))
         self._settings.check_fit(dict(state.contents)["progress"]["settings"])
         self._saved.apply(state)
+        if not self.applies_edits:
+            return ["keeps the saved settings, because its optimizer was already in use. To edit them, create it anew"]
         edits = self._settings.apply_edits()
         return [f"the script's edits apply from here on: {'; '.join(edits)}"] if edits else []
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -192,7 +192,7 @@ class SavedTraining(ReplicatedState):
         """Restore the objects from the snapshot of a task, unless that of another task has done so."""
         if not self.is_restored:
             with self.restoring():
-                self.apply(self._objects.load(self._objects.packed(parts)))
+                self.apply(self._objects.load(self._objects.packed(parts), _refuse_missing))
 
     def read(self, parts: Sequence[Stored]) -> SavedState:
         """Unpickle the state of a checkpoint. An object that the script no longer makes is `Missing` in it."""
@@ -210,6 +210,14 @@ class SavedTraining(ReplicatedState):
             yield
         self._training.refresh(is_restored=True)
         self.is_restored = True
+
+
+def _refuse_missing(path: str) -> NoReturn:
+    if path.partition(".")[0] == "training":
+        raise UsageError(
+            "this replay has the graph of an earlier trainer: record it again, or use the version that did"
+        )
+    raise Unkeepable(path, "in the saved state, but not in this process: every rank must create the same objects")
 
 
 @contextmanager

@@ -111,7 +111,7 @@ class Scan:
             self._sequence(visit)
         elif isinstance(value, FunctionType | MethodType | partial | type):
             self._code(visit)
-        elif not isinstance(value, ModuleType | io.IOBase | logging.Logger):
+        elif not isinstance(value, ModuleType | io.IOBase | logging.Logger | torch.utils.hooks.RemovableHandle):
             self._object(visit)
 
     def _follow(self, parts: Iterable[tuple[str, object]], visit: _Visit) -> None:
@@ -163,6 +163,13 @@ class Scan:
             self._function(visit._replace(depth_in_library=0, is_stateful=False))
         else:
             self._follow([(path, getattr(value, "__wrapped__", None))], visit)
+            self._closure_of_library(_Visit(path, value, depth_in_library=visit.depth_in_library + 1))
+
+    def _closure_of_library(self, visit: _Visit) -> None:
+        """Follow what a library's function has captured, such as the average that its hook updates."""
+        for cell in visit.value.__closure__ or ():
+            if hasattr(cls := type(cell.cell_contents), "state_dict"):
+                self._follow([(f"the {cls.__name__} object", cell.cell_contents)], visit)
 
     def _function(self, visit: _Visit) -> None:
         function = visit.value
@@ -206,13 +213,13 @@ class Scan:
         if "_orig_mod" in module._modules:
             self._visit(visit._replace(value=module._orig_mod))
             return
-        if not isinstance(module, torch.jit.ScriptModule | torch.fx.GraphModule):
-            self._open(holders.Attributes(path, vars(module), _OF_MODULES), visit)
         # Each task has its own copy of the persistent buffers.
         of_tasks = set(module._buffers.keys()) - module._non_persistent_buffers_set if visit.is_saved else set()
         of_tasks = {key for key in of_tasks if module._buffers[key] is not None}
         for table in module._modules, module._parameters, module._buffers:
             self._open(holders.Attributes(path, table, of_tasks), visit)
+        if not isinstance(module, torch.jit.ScriptModule | torch.fx.GraphModule):
+            self._open(holders.Attributes(path, vars(module), _OF_MODULES), visit)
 
 
 def _is_users(module: str | None) -> bool:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from numpy.typing import NDArray
 
 from taskgraph.training.layout import Chunk, ParameterLayout
 from taskgraph.training.parameters import Parameters
 from taskgraph.training.slices import Slices
-from taskgraph.training.tensors import as_tensor, is_finite, memory_of
+from taskgraph.training.tensors import is_finite, memory_of
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -47,7 +46,9 @@ class SlicedStep:
         self._rows = [[self._piece(chunk, numbers[chunk[0]]) for chunk in row] for row in layout.rows()]
         lengths, width = [[len(piece.weights) for piece in row] for row in self._rows], layout.width
         self._lengths = [[*row, width - sum(row)] for row in lengths]
-        self._stand_ins = {optimizer: None for optimizer, _ in parameters.owners.values()}
+        self._dtypes = {piece.weights.dtype for row in self._rows for piece in row}
+        self.optimizers = {parameters.owners[name][0] for name, _ in layout.sliced}
+        self._stand_ins = {optimizer: copy.copy(optimizer) for optimizer in self.optimizers}
 
     def _piece(self, chunk: Chunk, number: int) -> _Piece:
         name, start, stop = chunk
@@ -88,7 +89,7 @@ class SlicedStep:
             weights.grad = in_dtype_of(weights, in_row if scale == 1 else in_row.mul_(scale))
             states[weights] = state
         for optimizer, own_groups in groups.items():
-            stand_in = self._stand_ins[optimizer] = self._stand_ins[optimizer] or copy.copy(optimizer)
+            stand_in = self._stand_ins[optimizer]
             stand_in.param_groups, stand_in.state = list(own_groups.values()), states
             stand_in.step()
             stand_in.param_groups = stand_in.state = None  # they would keep the whole row alive
@@ -98,17 +99,23 @@ class SlicedStep:
         for work, bits in zip(batch, joined.view(batch[0].piece.bits.dtype).split_with_sizes(lengths), strict=True):
             torch.bitwise_xor(work.piece.bits, bits, out=_change_in(work.in_row, work.piece))
 
-    def apply(self, rows: Sequence[NDArray[Any]], used: Sequence[float]) -> None:
+    def apply(self, rows: Iterable[Any], used: Sequence[float]) -> None:
         """Change the weights by what `step` has left in the rows of all tasks."""
         for pieces, lengths, row in zip(self._rows, self._lengths, rows, strict=True):
-            parts = as_tensor(row).to(self._parameters.device).split_with_sizes(lengths)
+            parts = self._as_bits(row.to(self._parameters.device)).split_with_sizes(lengths)
             for piece, in_row in zip(pieces, parts, strict=False):
                 if used[piece.number]:
                     piece.bits.bitwise_xor_(_change_in(in_row, piece))
 
+    def _as_bits(self, row: Any) -> Any:
+        """Return a row as integers if all weights have its dtype, which saves a view for each chunk."""
+        return row.view(_INTEGERS[row.element_size()]) if self._dtypes == {row.dtype} else row
+
 
 def _change_in(in_row: Any, piece: _Piece) -> Any:
     """Return the place for the changed bits of a chunk in its part of a row, whose dtype may be wider."""
+    if in_row.dtype is piece.bits.dtype:
+        return in_row
     bits = in_row.view(piece.bits.dtype)
     return bits if in_row.dtype == piece.weights.dtype else bits[: len(piece.bits)]
 

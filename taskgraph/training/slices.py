@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NoReturn, TypeAlias
 
 import torch
 
-from taskgraph.errors import CheckpointDamaged
+from taskgraph.errors import CheckpointDamaged, UsageError
 from taskgraph.training.layout import Chunk
 from taskgraph.training.parameters import Parameters
 from taskgraph.training.tensors import memory_of
@@ -54,6 +55,33 @@ def return_to_optimizers(received: Iterable[Slices], parameters: Parameters) -> 
             key: value.as_strided(parameter.shape, strides) if _is_flat(value) else value
             for key, value in state.items()
         }
+
+
+class _Unavailable:
+    """Stands in for the state of a divided optimizer."""
+
+    def refuse(self, *arguments: object) -> NoReturn:
+        raise UsageError(
+            "after_step or after_eval uses the optimizer's state, which is divided among the tasks. Pass "
+            "shard_optimizer=False to read or change it there; checkpoint= saves it in any case"
+        )
+
+    __getattr__ = __getitem__ = __setitem__ = __delitem__ = __iter__ = __len__ = refuse
+
+
+@contextmanager
+def state_withheld(optimizers: Collection[Any]) -> Iterator[None]:
+    """Raise UsageError if the user's code touches the state of some optimizers, which would merely look empty."""
+    states, stand_in = {optimizer: optimizer.state for optimizer in optimizers}, _Unavailable()
+    for optimizer in optimizers:
+        optimizer.state = stand_in
+    try:
+        yield
+        if any(optimizer.state is not stand_in for optimizer in optimizers):
+            stand_in.refuse()
+    finally:
+        for optimizer, state in states.items():
+            optimizer.state = state
 
 
 def size_of(slices: Slices) -> int:

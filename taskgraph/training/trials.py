@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -62,7 +62,7 @@ class Choice(NamedTuple):
 
 
 def choose(
-    own: TrialStart, position: int, trials: Mapping[int, SavedTrial], used: Collection[int], *, insists: bool
+    own: TrialStart, position: int, trials: Mapping[int, SavedTrial], used: Sequence[int], *, insists: bool
 ) -> Choice:
     """Choose the number of a job. `used` are those of this run's earlier jobs, and `insists` asks to continue one."""
 
@@ -79,7 +79,8 @@ def choose(
         return Choice(min(equal, key=lambda one: (trials[one].began != own, trials[one].position != position, one)))
     free = next(number for number in count(1) if number not in trials and number not in used)
     if not (edited := [number for number, trial in trials.items() if is_edited(number, trial)]):
-        return Choice(free)
+        has_failed = bool(used) and used[-1] in trials and not trials[used[-1]].is_finished
+        return Choice(free, used[-1] if has_failed else None)
     number = max(edited, key=lambda one: trials[one].written)
     trial = trials[number]
     if insists or trial.began is None:

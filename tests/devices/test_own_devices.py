@@ -15,7 +15,7 @@ PROGRAM = Path(__file__).parents[1] / "programs" / "graph_on_devices.py"
 IN_PLACE = ["--oversubscribe", "--no-replace"]
 
 TRAINER = """
-import sys, torch, gpu, taskgraph as tg
+import os, sys, torch, gpu, taskgraph as tg
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 def check_devices(optimizer, *_):
@@ -27,10 +27,12 @@ def loss(model, batch):
     return (model(batch[0] + torch.randn_like(batch[0])) - batch[1]).square().mean()
 
 register_optimizer_step_pre_hook(check_devices)
+rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", 0))
+device = torch.device(gpu.OWN.type, (rank + 1) % gpu.COUNT)  # not the one that tg.device() would choose
 torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(64, 600), torch.randn(64, 1))
 model = torch.nn.Sequential(torch.nn.Linear(600, 600), torch.nn.BatchNorm1d(600), torch.nn.Linear(600, 1))
-optimizer = torch.optim.AdamW(model.to(tg.device()).parameters())
+optimizer = torch.optim.AdamW(model.to(device).parameters())
 trainer = tg.Trainer(
     model, optimizer, data, loss, batch_size=16, tasks=4, steps=8, clip_norm=1.0, eval_data=data,
     shard_optimizer=sys.argv[1] == "sharded", protect_every=1, strict=True,
@@ -39,6 +41,22 @@ status = trainer.start()
 if trainer.is_main:
     print([one.cpu().reshape(-1).view(torch.int32).sum().item() for one in model.state_dict().values()])
 sys.exit(status)
+"""
+
+COPIES = """
+import os, torch, gpu, standin, taskgraph as tg
+
+moved = tg.scratch([])
+
+def loss(model, x):
+    moved.append(standin.counter("bytes_to_host").value + standin.counter("bytes_to_device").value)
+    return model(x).mean()
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1000, 1000).to(tg.device())
+optimizer = torch.optim.Adam(model.parameters())
+tg.Trainer(model, optimizer, torch.ones(4, 1000), loss, batch_size=4, tasks=4, steps=6, protect_every=100).start()
+os.write(1, b"%.2f " % ((moved[-1] - moved[-1 - len(moved) // 6]) / model.weight.nbytes))
 """
 
 SUMS = """
@@ -144,6 +162,15 @@ def test_the_trainer_keeps_its_bits_through_a_kill(env, tmp_path, optimizer):
     assert alone.status == 0 and alone.stdout, alone
     done = run(script(tmp_path, TRAINER), optimizer, flags=IN_PLACE, env=env, faults="kill rank=0 epoch=5")
     assert (done.status, done.stdout, "takes over" in done.stderr) == (0, alone.stdout, True), done
+
+
+@pytest.mark.torch
+@pytest.mark.soak
+@pytest.mark.skipif(IS_REAL, reason="only the stand-in counts its copies")
+@pytest.mark.parametrize(("ranks", "gradients"), [(1, 0), (2, 2.5), (4, 2.25)])
+def test_a_step_of_the_trainer_copies_two_gradients_and_its_own_rows(env, tmp_path, ranks, gradients):
+    done = run(script(tmp_path, COPIES), ranks=ranks, flags=IN_PLACE, env=env)
+    assert list(map(float, done.stdout.split())) == pytest.approx([gradients] * ranks, abs=0.02), done
 
 
 @pytest.mark.soak

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.cli.checkpoint import checkpoint
+from tests.recipe_checks import files_of_torch
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "frozen_trainer.py"
 
@@ -16,7 +17,7 @@ PROGRAM = Path(__file__).parents[1] / "programs" / "frozen_trainer.py"
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("epoch", [16, 1])
 def test_an_edit_through_data_survives_a_kill_and_a_small_checkpoint_exports_the_whole_model(mpirun, tmp_path, epoch):
-    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path), "TASKGRAPH_FAULTS": f"kill rank=1 epoch={epoch}"}
+    env = {**files_of_torch(tmp_path), "TASKGRAPH_FAULTS": f"kill rank=1 epoch={epoch}"}
     done = mpirun.run(PROGRAM, ranks=2, env=env, cwd=tmp_path, ulfm=True, timeout_s=240)
     assert done.status == 0, done
     assert "1 failure survived" in done.stderr, done

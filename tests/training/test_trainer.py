@@ -10,8 +10,11 @@ import torch
 from torch import nn
 
 import taskgraph as tg
+from taskgraph.graph.replay.file import TaskReplay
+from taskgraph.graph.replay.player import Player
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.parameters import ELEMENTWISE
+from tests.recipe_checks import files_of_torch
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "training" / "digits.py"
 IN_A_ROW = Path(__file__).parents[1] / "programs" / "trainers_in_a_row.py"
@@ -216,7 +219,7 @@ def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_ho
     lost = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill-host host=0 epoch=30"}
     weights = []
     for ranks, env in (1, {}), (3, lost):
-        env["TORCHINDUCTOR_CACHE_DIR"] = str(tmp_path)
+        env |= files_of_torch(tmp_path)
         done = mpirun.run(EXAMPLE, ranks=ranks, env=env, cwd=tmp_path, ulfm=True, timeout_s=180)
         assert done.status == 0, done
         assert "NOT PROTECTED" not in done.stderr
@@ -228,7 +231,7 @@ def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_ho
 
 
 def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(mpirun, tmp_path):
-    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    env = files_of_torch(tmp_path)
     options = {"cwd": tmp_path, "ulfm": True, "timeout_s": 240}
     alone = mpirun.run(IN_A_ROW, ranks=1, env=env, **options)
     done = mpirun.run(IN_A_ROW, ranks=3, env=env | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=14"}, **options)
@@ -238,8 +241,22 @@ def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(
 
 
 def test_ranks_with_different_data_or_another_loss_are_told(mpirun, tmp_path):
-    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    env = files_of_torch(tmp_path)
     done = mpirun.run(IN_A_ROW, ranks=2, args=["unequal"], env=env, cwd=tmp_path, ulfm=True, timeout_s=240)
     assert done.status == 0, done
     for subject in "data", "loss":
         assert f"NOT PROTECTED: {subject} is different between the ranks" in done.stderr
+
+
+@pytest.mark.parametrize("task", [0, 1])
+def test_the_replay_of_a_task_has_its_bits_although_the_job_ran_others_beside_it(tmp_path, task):
+    def trainer(**options):
+        model, optimizer, _, data = prepared(torch.optim.AdamW)
+        return tg.Trainer(
+            model, optimizer, data, loss_of, batch_size=BATCH, tasks=TASKS, steps=4, clip_norm=1, **options
+        )
+
+    assert trainer(checkpoint=tmp_path, replay=f"{task}:{task}-2").start() == 0
+    player = Player(trainer().program(), TaskReplay.read(str(next(tmp_path.rglob("*.replay")))))
+    player.run()
+    assert "the same bits" in next(player.report())

@@ -46,6 +46,16 @@ def cache(self, x):
     return x * self.table
 
 
+def mask(self, x):
+    self.weight.data.tril_()
+    return x
+
+
+def decay(self, x):
+    self.bias.data *= 0.99
+    return x
+
+
 def first_scale(self, x):
     if self.value is None:
         self.value = x.detach().std()
@@ -62,14 +72,14 @@ def running_mean(self, x):
     return x - self.table[0]
 
 
-@pytest.mark.parametrize("prepare", [temporary, cache])
+@pytest.mark.parametrize("prepare", [temporary, cache, mask])
 def test_a_temporary_or_a_cache_of_forward_raises_no_alarm(prepare, caplog):
     assert train(Layer(prepare), eval_data=DATA) == 0
     assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("prepare", "name"), [(first_scale, "value"), (rare_counter, "calls"), (running_mean, "table")]
+    ("prepare", "name"), [(first_scale, "value"), (rare_counter, "calls"), (running_mean, "table"), (decay, "bias")]
 )
 def test_an_attribute_that_forward_carries_over_is_named(prepare, name):
     with pytest.raises(tg.UsageError, match=rf"NOT PROTECTED.* model\.0\.{name} is"):
@@ -138,6 +148,43 @@ def test_an_average_outside_of_state_is_named_also_if_it_begins_late():
     average = torch.optim.swa_utils.AveragedModel(model)
     with pytest.raises(tg.UsageError, match=r"average is changed after a step.* Pass it in state="):
         train(model, after_step=lambda trainer: trainer.step > 9 and average.update_parameters(model))
+
+
+def test_an_average_that_only_a_hook_of_a_library_refers_to_is_named():
+    library = {"__name__": "json"}
+    exec("def attach(self, model): return lambda *_: self.update_parameters(model)", library)
+    model = nn.Linear(3, 3)
+    with pytest.raises(tg.UsageError, match="the AveragedModel object is changed after a step"):
+        train(model, after_step=library["attach"](torch.optim.swa_utils.AveragedModel(model), model))
+
+
+def test_a_buffer_that_follows_the_samples_of_each_task_is_named(caplog):
+    model = Layer(running_mean)
+    model.register_buffer("table", vars(model).pop("table"))
+    assert train(model) == 0
+    assert "updates the buffers model.table from its samples" in caplog.text
+
+
+def test_an_embedding_that_renormalizes_its_rows_is_named():
+    with pytest.raises(tg.UsageError, match="because of max_norm=1"):
+        train(nn.Embedding(32, 2, max_norm=1), data=range(32))
+
+
+@pytest.mark.parametrize("use", [lambda one: one.state.clear(), lambda one: setattr(one, "state", {})])
+def test_the_state_of_a_divided_optimizer_is_refused_instead_of_looking_empty(use):
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+    with pytest.raises(tg.UsageError, match="shard_optimizer=False"):
+        tg.Trainer(
+            model, optimizer, DATA, squares, batch_size=8, tasks=2, steps=1, after_step=lambda _: use(optimizer)
+        ).start()
+
+
+def test_a_hook_that_clips_the_gradient_of_a_parameter_is_named(caplog):
+    model = nn.Linear(3, 3)
+    model.bias.register_hook(lambda gradient: gradient.clamp(-1, 1))
+    assert train(model) == 0
+    assert "hooks of model.bias get the gradient of each micro-batch" in caplog.text
 
 
 def test_a_list_that_after_step_fills_is_a_question_and_ends_no_job(caplog):

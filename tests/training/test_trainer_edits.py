@@ -157,6 +157,12 @@ def test_a_sweep_that_skips_trials_gives_each_checkpoint_to_its_own(tmp_path):
     assert_same(Script(0.001).train(tmp_path, is_new_program=False), Script(0.001).loop(10))
 
 
+def test_another_attempt_with_the_same_objects_resumes(tmp_path):
+    script = Script(schedule="cosine").train(tmp_path, stop_at=4).train(tmp_path, is_new_program=False)
+    assert script.made[0] == 5
+    assert_same(script, Script(schedule="cosine").loop(10))
+
+
 def test_a_second_trainer_warns_only_if_it_repeats_the_order(caplog):
     script = Script().train(None).train(None, seed=1)
     assert not caplog.text

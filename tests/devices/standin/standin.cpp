@@ -19,7 +19,8 @@ using std::optional;
 
 // Python reads and writes these through ctypes.
 extern "C" {
-std::atomic<long> allocated, peak, limit{1L << 60}, copies_to_host, bytes_to_host, unsynchronized_copies, is_broken;
+std::atomic<long> allocated, peak, limit{1L << 60}, is_broken;
+std::atomic<long> copies_to_host, bytes_to_host, bytes_to_device, unsynchronized_copies;
 }
 
 namespace {
@@ -110,6 +111,7 @@ Tensor copy_from(const Tensor& from, const Tensor& to, bool) {
   check_health();
   if (!to.is_cpu()) {
     is_busy[to.device().index()] = true;
+    if (from.is_cpu() && !is_in_operation) bytes_to_device += from.nbytes();
   } else if (!is_in_operation) {
     copies_to_host++;
     bytes_to_host += from.nbytes();
