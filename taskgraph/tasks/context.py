@@ -351,7 +351,8 @@ class Context:
         check_inputs(name, inputs)
         earlier = tuple([end.id for processor in self.composed() for end in processor.ins])
         function_name = getattr(getattr(function, "func", function), "__name__", "function")
-        number, kind, tag = meeting_for(state.id, function_name, tuple([channel.id for channel in inputs]), earlier)
+        number, is_joint, tag = meeting_for(state.id, function_name, tuple([channel.id for channel in inputs]), earlier)
+        kind = "joint update" if is_joint else "local update"
         meeting = self._collective(kind, tag, state.id.group, None, "sum", 0)
         call = UpdateCall(function, self.epoch, number, copy, rng)
 

@@ -80,11 +80,11 @@ def meeting_for(
     function: str,
     ins: tuple[CollectiveId, ...],
     earlier: tuple[ChannelId | CollectiveId, ...],
-) -> tuple[int, str, str]:
-    """Return the number of an update, and the kind and tag of its collective, given the task's earlier in channels."""
+) -> tuple[int, bool, str]:
+    """Return the number of an update, whether it may block, and its tag, given the task's earlier in channels."""
     number = sum(is_update_of(replicated.group, channel) for channel in earlier)
-    kind = "joint update" if may_block(replicated.group, earlier + ins) else "local update"
-    return number, kind, f"{number} of {replicated} by {function}({', '.join(map(str, ins))})"
+    is_joint = may_block(replicated.group, earlier + ins)
+    return number, is_joint, f"{number} of {replicated} by {function}({', '.join(map(str, ins))})"
 
 
 def is_update_of(group: Sequence[int], channel: ChannelId | CollectiveId) -> bool:
