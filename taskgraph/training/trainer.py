@@ -226,6 +226,8 @@ class Trainer(Job):
             random_state.restore(generators)
             if self._process is not None:
                 self._process.reset()
+        if status == 0 and self._encoded is None:
+            log.warning("the trained model has not reached this rank: use it only where trainer.is_main is true")
         if self._is_main and self.config.progress != "off":
             say(f"after step {self.step}: " + ", ".join(f"{name} {value:.4g}" for name, value in self.metrics.items()))
         return status
