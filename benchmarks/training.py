@@ -21,6 +21,7 @@ from pathlib import Path
 from statistics import median
 
 RANKS = Path(__file__).resolve().with_name("training_ranks.py")
+FEWEST_STEPS = 6
 STEPS = {
     "mlp-2": 1200,
     "mlp-16": 300,
@@ -38,12 +39,19 @@ STEPS = {
 
 
 def measure(row, rounds, length):
-    arguments = [*row.split("-"), str(int(STEPS[row] * length)), str(rounds), "ddp", "trainer", "floor"]
+    arguments = [
+        *row.split("-"),
+        str(max(int(STEPS[row] * length), FEWEST_STEPS)),
+        str(rounds),
+        "ddp",
+        "trainer",
+        "floor",
+    ]
     command = [sys.executable, "-m", "taskgraph", "run", "-n", "2", RANKS, *arguments]
     environ = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with tempfile.TemporaryDirectory() as directory:
         done = subprocess.run(
-            command, cwd=directory, env=environ, capture_output=True, text=True, timeout=600 * rounds * length
+            command, cwd=directory, env=environ, capture_output=True, text=True, timeout=600 * rounds * max(length, 1)
         )
     if done.returncode:
         sys.exit(done.stderr[-4000:])
@@ -58,7 +66,7 @@ def ratio(runs, others):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--length", type=float, default=1, help="a factor for the number of steps, at least 1")
+    parser.add_argument("--length", type=float, default=1, help="a factor for the number of steps")
     parser.add_argument("rows", nargs="*", default=list(STEPS), help=", ".join(STEPS))
     args, found = parser.parse_args(), {}
     if unknown := set(args.rows) - STEPS.keys():
