@@ -9,6 +9,7 @@ from tests.recipe_checks import check_against_loop, check_kill, check_resume, do
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
 @pytest.mark.parametrize(("make", "library"), library_recipes.LIBRARIES.items())
 def test_a_recipe(make, library, mpirun, tmp_path):
     pytest.importorskip(library)
