@@ -33,6 +33,8 @@ _DERIVED = re.compile(r"\._last_lr|\.base_lrs|\.step$|\['initial_lr'\]|\['params
 """Settings that follow from others, and need no mention."""
 _FORM, _TRAINED = "the form of ", ".requires_grad"
 _MOST_LISTED = 12
+_LARGEST_SETTING = 1 << 46
+"""A larger integer is taken for a hash or an address, which differs between runs without any edit."""
 
 
 class _Setting(NamedTuple):
@@ -99,6 +101,8 @@ class ScriptSettings:
         return self._text(value[1::2] if isinstance(holder, HookTable) else value)
 
     def _text(self, value: Any) -> str:
+        if isinstance(value, int) and abs(value) > _LARGEST_SETTING:
+            return "a large integer"
         if isinstance(value, PLAIN):
             return repr(value.item() if isinstance(value, np.generic) else value)
         if isinstance(value, list | tuple):

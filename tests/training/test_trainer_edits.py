@@ -32,6 +32,7 @@ class Script:
     ):
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(5, width), nn.LeakyReLU(slope), nn.Linear(width, 5)).double()
+        self.model.checksum = hash(os.urandom(8)) | 1 << 60  # no edit; transformers keeps such a hash
         for layer in frozen:
             self.model[layer].requires_grad_(False)
         trained = [one for one in self.model.parameters() if one.requires_grad][::order]
