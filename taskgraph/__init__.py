@@ -13,7 +13,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from taskgraph import old_paths as _old_paths
-from taskgraph.errors import CoordinatorError, GraphError, TaskgraphError, UsageError
+from taskgraph.errors import CallFailed, CoordinatorError, GraphError, TaskgraphError, UsageError
 from taskgraph.garbage import while_importing as _while_importing
 
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from taskgraph.checkpoints.loading import load_checkpoint
     from taskgraph.graph import topology
     from taskgraph.graph.job import Job
+    from taskgraph.pools.api import pool
     from taskgraph.rank.base_job import TaskBuilder
     from taskgraph.run_loop.api import run
     from taskgraph.run_loop.comm.communicator import Comm
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ABSENT",
+    "CallFailed",
     "CollectiveChannel",
     "Comm",
     "Context",
@@ -57,6 +59,7 @@ __all__ = [
     "device",
     "load_checkpoint",
     "on_commit",
+    "pool",
     "protect",
     "register",
     "register_global",
@@ -97,6 +100,7 @@ _LOADED_ON_USE = {
     "taskgraph.run_loop.comm.communicator": ("Comm",),
     "taskgraph.run_loop.api": ("run",),
     "taskgraph.training.trainer": ("Trainer",),
+    "taskgraph.pools.api": ("pool",),
     "taskgraph.testing": ("testing",),
     "taskgraph.adapters": ("adapters",),
 }

@@ -7,6 +7,7 @@
     │   ├── GraphError          the processors and channels of the tasks do not fit together
     │   ├── CannotPickle        a value cannot be pickled or unpickled
     │   └── MpiMismatch         the extension and mpi4py were built for different MPI libraries
+    ├── CallFailed              a call of a pool has crashed or timed out; the other calls go on
     ├── Interrupted             a timeout or the like has ended a rank: launch the job again
     │   └── DeviceFailed        a GPU has failed: if it fails again, do without its host
     ├── CoordinatorError        etcd refused a request, or lost its data
@@ -77,6 +78,10 @@ class MpiMismatch(UsageError):
         )
         self.built = built
         self.loaded = loaded
+
+
+class CallFailed(TaskgraphError):
+    """A call of `taskgraph.pool` has crashed or timed out in every attempt, or its outcome cannot be pickled."""
 
 
 class TransportError(TaskgraphError):

@@ -33,6 +33,11 @@ class ProgramNeeds:
         rehearses its own restores.
     redivides_state
         Whether the tasks can take their state from a checkpoint with another number of tasks, if the user accepts that.
+    has_task_per_rank
+        Whether the tasks only stand for the ranks, which share the work by themselves. A checkpoint then fits any
+        number of tasks, and their times say nothing about the load.
+    declines_replacement
+        Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
     """
 
     recovers_in_place: bool = True
@@ -44,6 +49,8 @@ class ProgramNeeds:
     sorts_log_names: bool = False
     saves_process: bool = True
     redivides_state: bool = False
+    has_task_per_rank: bool = False
+    declines_replacement: bool = False
 
 
 OF_GRAPHS = ProgramNeeds(may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False)

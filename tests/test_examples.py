@@ -53,7 +53,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    others = {"regression", "dropout", "local_sgd", "descent", "shards", "bad_row"}
+    others = {"regression", "dropout", "local_sgd", "descent", "shards", "bad_row", "search"}
     assert {script.stem for script in EXAMPLES.glob("*.py")} == {*GRAPHS, *others}
     assert {script.stem for script in RUN.glob("*.py")} == {*LOOPS, "train"}
 

@@ -12,6 +12,7 @@ import taskgraph
 
 PUBLIC = {
     "ABSENT",
+    "CallFailed",
     "CollectiveChannel",
     "Comm",
     "Context",
@@ -32,6 +33,7 @@ PUBLIC = {
     "device",
     "load_checkpoint",
     "on_commit",
+    "pool",
     "protect",
     "register",
     "register_global",

@@ -50,7 +50,7 @@ LAYERS = (
     ("outputs",),
     ("adapters",),
     ("graph", "steps_loop", "run_loop"),
-    ("testing", "training"),
+    ("pools", "testing", "training"),
     ("doctor", "report"),
     ("cli",),
     ("__main__",),

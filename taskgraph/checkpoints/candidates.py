@@ -193,7 +193,7 @@ def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
 
 
 def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
-    if config.needs.redivides_state and config.resume == "changed":
+    if config.needs.has_task_per_rank or (config.needs.redivides_state and config.resume == "changed"):
         return True
     return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
 

@@ -15,8 +15,8 @@ from taskgraph.config import Config, from_environment, variable_of
 from taskgraph.errors import UsageError
 
 MOST_FILES = 50
-_OF_STEPS, _OF_OTHERS = {"steps", "protect"}, {"run", "Job", "*"}
-_TAKE_OPTIONS = ("steps", "protect", "resuming", "run", "Job")
+_OF_STEPS, _OF_OTHERS = {"steps", "protect"}, {"run", "Job", "pool", "*"}
+_TAKE_OPTIONS = ("steps", "protect", "resuming", "run", "Job", "pool")
 
 
 def shows_steps(program: Sequence[str]) -> bool:
@@ -31,7 +31,7 @@ def shows_steps(program: Sequence[str]) -> bool:
 def shows_tasks(program: Sequence[str]) -> bool:
     """Return whether a command is a Python program that uses `taskgraph.Job` or `run`, and not `steps`."""
     used = _used_by(program)
-    return bool(used & {"run", "Job"}) and not used & _OF_STEPS
+    return bool(used & {"run", "Job", "pool"}) and not used & _OF_STEPS
 
 
 def shows_run(program: Sequence[str]) -> bool:

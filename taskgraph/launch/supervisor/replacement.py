@@ -63,7 +63,7 @@ class Replacement:
 
     def look(self, pulse: Pulse) -> None:
         """Do what is due."""
-        if self.is_requested or pulse.began_at is None:
+        if self.is_requested or pulse.began_at is None or pulse.needs.declines_replacement:
             return
         seen, self._seen = self._seen, pulse
         if seen is not None and seen.hosts != pulse.hosts:

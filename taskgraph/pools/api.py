@@ -1,0 +1,189 @@
+"""`taskgraph.pool`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from contextlib import closing
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+from taskgraph.config import from_environment
+from taskgraph.errors import UsageError
+from taskgraph.graph.job import Job
+from taskgraph.notices import say
+from taskgraph.option_values import Domain, integer, seconds
+from taskgraph.pools.calls import CallSeries
+from taskgraph.pools.definition import PoolDefinition
+from taskgraph.pools.inline import InlineTask
+from taskgraph.pools.program import PoolProgram
+from taskgraph.pools.records import RecordedResults
+from taskgraph.pools.reporter import PoolReporter
+from taskgraph.pools.tasks import PoolRank, PoolTask
+from taskgraph.protocol.pulse import OwnProgress
+from taskgraph.snapshots.definition import JobDefinition
+from taskgraph.state import random_state, seeds
+from taskgraph.state.adapter import load_adapters
+from taskgraph.system.launcher import Launched, detect
+from taskgraph.system.supervised import SupervisedAttempt
+
+_Result = TypeVar("_Result")
+
+_FIXED: dict[str, Any] = {
+    "balance": False,
+    "lookahead": 0,
+    "placement": "buddy",
+    "protect_every": "auto",
+    "random_streams": False,
+    "rehearse": False,
+    "replay": "off",
+    "retries": 0,
+}
+"""The options of graphs that a pool sets by itself."""
+
+
+def pool(
+    main: Callable[[Executor], _Result],
+    *,
+    name: str | None = None,
+    initializer: Callable[..., object] | None = None,
+    initargs: Sequence[Any] = (),
+    attempts: int = 3,
+    call_timeout_s: float | str | timedelta | None = None,
+    records_mb: int = 512,
+    **options: Any,
+) -> _Result | None:
+    """Run ``main(pool)`` once for the whole job, with an executor whose calls run on all ranks.
+
+    Call this on every rank. The executor is also joblib's backend while `main` runs. The variables of `main` are not
+    saved: if its rank dies or the job resumes, it starts again, and finished calls return their recorded results.
+
+    Parameters
+    ----------
+    main
+        Takes a `concurrent.futures.Executor`. Under a launcher it runs in a new process, so the global variables that
+        it uses and its result must be picklable.
+    name
+        Name of the job. The default is ``TASKGRAPH_NAME`` if set, else ``"pool"``.
+    initializer, initargs
+        ``initializer(*initargs)`` is called in each process that runs calls, before the first one.
+    attempts
+        How often a call may crash or time out before its future gets `CallFailed`. Exceptions are not retried.
+    call_timeout_s
+        The time limit of each attempt, in seconds or as a string such as ``"10m"``. Ignored under plain ``python``.
+    records_mb
+        The budget for recorded results, in MiB. Further results are delivered, but not recorded.
+    **options
+        Options of `Job`, such as `checkpoint`, `seed`, `inputs` and `threads`. `backups` defaults to 1.
+
+    Returns
+    -------
+    object
+        The result of `main` on one rank, and None on the others.
+
+    Raises
+    ------
+    SystemExit
+        The job has failed or was stopped. The reason was printed.
+    UsageError
+        An argument is invalid.
+    Exception
+        Under plain ``python``, any exception of `main`.
+    """
+    if not callable(main):
+        raise UsageError(f"main={main!r:.60} is not callable: pass a function that takes the pool")
+    if initializer is not None and not callable(initializer):
+        raise UsageError(f"initializer={initializer!r:.60} is not callable: pass a function")
+    job = _PoolJob(name, options)
+    packed = None if initializer is None else CallSeries().pack(initializer, initargs, {}).call
+    load_adapters()
+    generators = random_state.begin_job(seeds.is_seeded())
+    program = PoolProgram(
+        main=main,
+        initializer=packed,
+        attempts=_checked("attempts", attempts, integer(1)),
+        call_timeout_s=None
+        if call_timeout_s is None
+        else _checked("call_timeout_s", call_timeout_s, seconds(0.01, 1e9)),
+        seed=job.config.seed,
+        salt=CallSeries().digest(repr((job.config.seed, job.config.inputs, packed and packed.key))),
+        generators=random_state.first(job.config.seed, 0),
+    )
+    budget = _checked("records_mb", records_mb, integer(0)) << 20
+    records = RecordedResults(budget, max(job.config.num_tasks, 2), program.digest_of_result)
+    try:
+        run = job.run_inline if detect(os.environ) is None else job.run_on_ranks
+        return cast("_Result | None", run(program, records))
+    finally:
+        random_state.restore(generators)
+        if records.inherited:
+            say(f"the pool has reused {records.reused} of {records.inherited} recorded results")
+
+
+def _checked(option: str, value: object, domain: Domain) -> Any:
+    return domain.checked(option, domain.read(value))
+
+
+def _number_of_ranks(launched: Launched) -> int:
+    attempt = SupervisedAttempt.of(from_environment("supervised", os.environ))
+    if attempt is not None and attempt.number:  # the snapshots in memory have the tasks of the first launch
+        return attempt.first_ranks
+    if (size := launched.size or from_environment("num_tasks", os.environ)) is None:
+        raise UsageError(f"{launched.launcher} does not tell the number of processes: set TASKGRAPH_NUM_TASKS to it")
+    return int(size)
+
+
+class _PoolJob(Job):
+    _definition: JobDefinition
+    _progress: Callable[[], OwnProgress]
+
+    def __init__(self, name: str | None, options: dict[str, Any]) -> None:
+        for option in options.keys() & {*_FIXED, "epochs", "num_tasks", "place", "weights"}:
+            remedy = "use attempts=" if option == "retries" else "leave it out"
+            raise UsageError(f"{option}={options[option]!r} does not apply to a pool: {remedy}")
+        launched = detect(os.environ)
+        # Only a backup lets the records survive their host. In a single process, a stop has to interrupt the call.
+        defaults: dict[str, Any] = {"stop_timeout_s": 1} if launched is None else {"backups": 1}
+        defaults = {option: value for option, value in defaults.items() if from_environment(option, os.environ) is None}
+        super().__init__(
+            (from_environment("name", os.environ) or "pool") if name is None else name,
+            1 if launched is None else _number_of_ranks(launched),
+            **defaults | options | _FIXED,
+        )
+        if self.config.check is not None:
+            raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
+        needs = replace(self.config.needs, declines_replacement=True, has_task_per_rank=True)
+        self.config = replace(self.config, epochs=None, needs=needs)
+
+    def run_inline(self, program: PoolProgram, records: RecordedResults) -> Any:
+        with closing(InlineTask(program, records)) as task:
+            self._progress = lambda: OwnProgress("call", task.done)
+            self._run(PoolDefinition(self, lambda task_id: task, records, lambda tasks: None))
+        return task.result
+
+    def run_on_ranks(self, program: PoolProgram, records: RecordedResults) -> Any:
+        def progress() -> OwnProgress:
+            done, submitted = rank.progress  # no total, since main may submit more
+            detail = f"{submitted - done} unfinished" if done < submitted else ""
+            return OwnProgress("call", done, detail=detail, is_timed=done < submitted)
+
+        with closing(PoolRank(program, records, self.config.num_tasks)) as rank:
+            self._progress = progress
+            self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), records, rank.begin_generation))
+        return program.result_in(self.results[0]) if self.is_main else None
+
+    def _run(self, definition: JobDefinition) -> None:
+        self._definition = definition
+        if status := self.start():
+            raise SystemExit(status)
+
+    def program(self) -> JobDefinition:
+        return self._definition
+
+    def _own_progress(self, epochs: int) -> OwnProgress:
+        return self._progress()
+
+    def _reporter(self, launched: Launched | None) -> PoolReporter:
+        return PoolReporter(self.config, launched, own_progress=self._own_progress)

@@ -1,0 +1,212 @@
+"""Compute the digest by which a recorded result is matched with a call.
+
+Two calls that may give different results must get different digests. The reverse is only an aim, since a needless
+difference merely repeats a call. The digest is that of a pickle, which is never loaded, with these changes:
+
+- The program's functions and classes count by their code and by the variables that they read, in whichever module they
+  are. File names and line numbers do not count.
+- A library's functions and classes count by their name and the library's version.
+- Whatever differs between processes is left out: the identity of strings, the order of sets, cloudpickle's class ids.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Collection
+from functools import lru_cache
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple, TypeVar
+
+import cloudpickle
+import numpy as np
+import xxhash
+
+from taskgraph.pools.adapters.identities import CONTENTS
+from taskgraph.pools.pickling import global_generator, is_importable, is_large_array, order_of
+from taskgraph.state.cpython.names import globals_read, read_by_module
+from taskgraph.state.origin import is_of_program
+
+_SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+_INCIDENTAL = frozenset({"__dict__", "__weakref__", "_abc_impl", "__slotnames__", "__firstlineno__"})
+"""Attributes that Python adds to a class for its own use."""
+
+
+class _Code(NamedTuple):
+    """The digest of a function's code, the global variables that it reads, and all its names and strings."""
+
+    digest: bytes
+    variables: tuple[str, ...]
+    words: frozenset[str]
+
+
+@lru_cache(4096)
+def _analyze(code: CodeType) -> _Code:
+    variables = {name for name, _ in globals_read(code)} | read_by_module(code)
+    words, constants = set(code.co_names), list[object]()
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner = _analyze(constant)
+            variables.update(inner.variables)
+            words.update(inner.words)
+            constants.append([inner.digest])
+        else:
+            constants.append(sorted(map(repr, constant)) if isinstance(constant, frozenset) else constant)
+    words.update(constant for constant in constants if isinstance(constant, str))
+    signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
+    names = code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars
+    text = repr((sys.version_info[:2], code.co_code, code.co_exceptiontable, constants, signature, names))
+    return _Code(xxhash.xxh3_128_digest(text.encode()), tuple(sorted(variables)), frozenset(words))
+
+
+def _described_by(*content: object) -> tuple[Any, ...]:
+    """Return a reduction that holds the content as its state, so that the content may refer back to the object."""
+    return object, (), content
+
+
+class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Computes the digest of one value.
+
+    Parameters
+    ----------
+    digest_of_array
+        Returns the digest of a large array's bytes.
+    imported
+        The program's modules that a function may import by itself, and whose variables the driver may have changed.
+
+    Attributes
+    ----------
+    settings
+        The numbers and strings that the value reads from the program's modules, by module and variable.
+    """
+
+    def __init__(self, digest_of_array: Callable[[Any], int], imported: Collection[str] = ()) -> None:
+        self._hash = xxhash.xxh3_128()
+        super().__init__(SimpleNamespace(write=self._hash.update), protocol=5)
+        self._digest_of_array, self._imported = digest_of_array, imported
+        self._words: set[str] = set()
+        self._modules: dict[str, ModuleType] = {}
+        self._libraries: set[str] = set()
+        self._sets: dict[int, tuple[object, list[object]]] = {}
+        self.settings: dict[tuple[str, str], object] = {}
+
+    def digest(self, value: object) -> bytes:
+        """Return the digest. If the value cannot be described, it is random and matches nothing."""
+        try:
+            self.dump(value)
+            self._dump_attributes()
+        except Exception:
+            return os.urandom(16)
+        self._hash.update(repr(self._surroundings()).encode())
+        return self._hash.digest()
+
+    def _dump_attributes(self) -> None:
+        """Add every variable of the program's modules whose name occurs in the code, as in ``helper.RATE``."""
+        done: set[tuple[str, str]] = set()
+        while self._words:
+            self._modules |= {name: sys.modules[name] for name in self._words.intersection(self._imported)}
+            named = {(name, word) for name, one in self._modules.items() for word in self._words & vars(one).keys()}
+            if named <= done:
+                return
+            for name, word in sorted(named - done):
+                self.dump((name, self._variables(vars(self._modules[name]), [word])))
+            done |= named
+
+    def _surroundings(self) -> list[object]:
+        packages = {name.partition(".")[0] for name in self._libraries} - {"taskgraph", "cloudpickle"}
+        found: list[object] = [_version_of(name) for name in sorted(packages)]
+        if not self._words.isdisjoint(("environ", "getenv")):
+            found += sorted(item for item in os.environ.items() if item[0] in self._words)
+        if not self._words.isdisjoint(("argv", "parse_args", "parse_known_args")):
+            found += sys.argv[1:]
+        return found
+
+    def persistent_id(self, value: Any) -> object:
+        """Describe the built-in types for which pickle does not call `reducer_override`."""
+        cls = type(value)
+        if cls is str:
+            return b"s:" + value.encode("utf-8", "surrogatepass")
+        if (cls is set or cls is frozenset) and _SCALARS.issuperset(map(type, value)):
+            return self._sets.setdefault(id(value), (value, [cls, *sorted(value, key=repr)]))[1]
+        return None
+
+    def reducer_override(self, value: Any) -> Any:
+        """Describe an object."""
+        cls = type(value)
+        if cls is FunctionType or issubclass(cls, type):
+            if _is_of_library(value):
+                self._libraries.add(value.__module__)
+                return NotImplemented
+            return self._function(value) if cls is FunctionType else self._class(value)
+        if is_large_array(value):
+            return _described_by(repr(value.dtype), value.shape, order_of(value), self._digest_of_array(value))
+        if (cls is np.ndarray or issubclass(cls, np.number)) and value.dtype.kind in "biufc":
+            return _described_by(cls, f"{value.dtype.str}{value.shape}{order_of(value)}", value.tobytes())
+        if issubclass(cls, ModuleType):
+            return self._module(value)
+        if cls is CodeType:
+            return _described_by(_analyze(value).digest)
+        if cls is TypeVar:
+            return _described_by(repr(value))
+        if (content := CONTENTS.get((cls.__module__, cls.__name__))) is not None:
+            return _described_by(cls, content(value))
+        return global_generator(value) or self._object(value)
+
+    def _function(self, function: FunctionType) -> Any:
+        code = _analyze(function.__code__)
+        self._words |= code.words
+        return _described_by(
+            f"{function.__module__} {function.__qualname__} {function.__name__} {code.digest.hex()}",
+            self._variables(function.__globals__, code.variables),
+            function.__closure__,
+            function.__defaults__,
+            function.__kwdefaults__,
+            function.__annotations__,
+            vars(function),
+        )
+
+    def _variables(self, namespace: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+        found = {name: namespace[name] for name in names if name in namespace}
+        if (module := namespace.get("__name__", "__main__")) != "__main__" and is_of_program(module):
+            self.settings |= {(module, name): value for name, value in found.items() if type(value) in _SCALARS}
+        return found
+
+    def _class(self, cls: type) -> Any:
+        if cls.__module__ == "builtins" and not cls.__flags__ & 1 << 9:  # no heap type: NoneType, for example
+            return _described_by(repr(cls))
+        attributes: dict[str, Any] = {"__annotations__": {}, **vars(cls)}  # Python creates that one on first use
+        content = [(name, attributes[name]) for name in sorted(attributes.keys() - _INCIDENTAL)]
+        return _described_by(cls.__name__, type(cls), cls.__bases__, content)
+
+    def _module(self, module: ModuleType) -> Any:
+        name = module.__name__
+        if sys.modules.get(name) is not module:
+            return NotImplemented  # cloudpickle takes it by value
+        if is_of_program(name) or getattr(module.__spec__, "origin", None) is None:
+            self._modules[name] = module
+        else:
+            self._libraries.add(name)
+        return _described_by(name)
+
+    def _object(self, value: Any) -> Any:
+        reduce = self.dispatch_table.get(type(value))
+        try:
+            reduced = value.__reduce_ex__(5) if reduce is None else reduce(value)
+        except RecursionError:
+            raise
+        except Exception:
+            # The call itself can be pickled, so this is a lock or a handle in a module, which its source accounts for.
+            return _described_by(type(value), getattr(value, "__dict__", None))
+        if isinstance(reduced, str) and not is_of_program(module := getattr(value, "__module__", None)):
+            self._libraries.add(str(module))
+        elif isinstance(reduced, str):
+            return _described_by(reduced, type(value), getattr(value, "__dict__", None))  # such as a cached function
+        return reduced
+
+
+def _is_of_library(definition: Any) -> bool:
+    return not is_of_program(definition.__module__) and is_importable(definition)
+
+
+def _version_of(package: str) -> str:
+    return str(getattr(sys.modules.get(package), "__dict__", {}).get("__version__"))

@@ -1,0 +1,90 @@
+"""Decide which rank gets which call, and how long an epoch lasts. No I/O.
+
+Ranks get new calls only between epochs, so a long epoch leaves them idle. But each epoch takes CPU time from the calls,
+with which a rank shares its core. Ranks therefore queue calls ahead, and epochs follow the calls' durations.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
+
+from taskgraph.ids import TaskId
+from taskgraph.pools.messages import CallKey, Tick
+
+_SHORTEST_TICK_S, _LONGEST_TICK_S = 0.001, 0.25
+_SHORT_CALL_S, _BATCH_S = 0.02, 0.05
+"""Calls below the first duration are dealt in batches that take the second."""
+_LATENESS = 0.03
+"""A result that something may be waiting for is collected after at most this fraction of a call's duration."""
+
+
+class CallSchedule:
+    """Knows where each unfinished call is. A rank is identified by its first task."""
+
+    def __init__(self) -> None:
+        self._open: set[CallKey] = set()
+        self._waiting = OrderedDict[CallKey, None]()
+        self._held: dict[TaskId, list[CallKey]] = {}
+        self._durations = deque[float](maxlen=15)
+
+    def add(self, key: CallKey) -> None:
+        """Note a new call."""
+        self._open.add(key)
+        self._waiting[key] = None
+
+    def remove(self, key: CallKey, seconds: float | None = None) -> None:
+        """Note that a call has ended after some time, or was cancelled."""
+        self._open.discard(key)
+        self._waiting.pop(key, None)
+        if seconds is not None:
+            self._durations.append(max(seconds, 1e-4))
+
+    def update(self, held: Mapping[TaskId, list[CallKey]]) -> None:
+        """Note what the live ranks hold. A call that has vanished, by a death, a crash or a recall, is dealt next."""
+        before = {key for keys in self._held.values() for key in keys}
+        now = {key for keys in held.values() for key in keys}
+        for key in sorted((before - now) & self._open, reverse=True):
+            self._waiting[key] = None
+            self._waiting.move_to_end(key, last=False)
+        for key in now:  # an earlier run of main may have started it
+            self._waiting.pop(key, None)
+        self._held = {rank: list(keys) for rank, keys in held.items()}
+
+    def deal(self) -> Iterator[tuple[TaskId, CallKey]]:
+        """Assign waiting calls in order, each to a rank with the fewest. The caller may stop at any point."""
+        depth = 1 + math.ceil(1.5 * _BATCH_S / self._typical_s) if self._durations else 1
+        for level in range(depth):
+            for rank, keys in reversed(self._held.items()):  # the first rank also has main
+                if not self._waiting:
+                    return
+                if len(keys) == level:
+                    keys.append(self._waiting.popitem(last=False)[0])
+                    yield rank, keys[-1]
+
+    def recalls(self) -> dict[TaskId, list[CallKey]]:
+        """Return the queued calls to take back: cancelled ones, and all of them if another rank has nothing to do."""
+        is_starving = not self._waiting and not all(self._held.values())
+        return {
+            rank: [key for key in keys[1:] if is_starving or key not in self._open] for rank, keys in self._held.items()
+        }
+
+    def tick(self, quiet_s: float) -> Tick:
+        """Return the length of the next epoch, given the time since a call was last submitted or has ended."""
+        typical_s, counts = self._typical_s, [len(keys) for keys in self._held.values()]
+        if not min(counts) and (self._waiting or max(counts) > 1):
+            return Tick(0.0)
+        if not max(counts):
+            seconds = quiet_s / 10
+        elif 0 < typical_s < _SHORT_CALL_S and quiet_s < _BATCH_S:
+            return Tick(min(1.5 * typical_s * max(counts) + _SHORTEST_TICK_S, _BATCH_S), ends_when_idle=True)
+        elif min(counts) > 1:
+            seconds = max(typical_s / 5, quiet_s * _LATENESS)
+        else:
+            seconds = max(typical_s, quiet_s) * _LATENESS
+        return Tick(min(max(seconds, _SHORTEST_TICK_S), _LONGEST_TICK_S))
+
+    @property
+    def _typical_s(self) -> float:
+        return sorted(self._durations)[len(self._durations) // 2] if self._durations else 0.0

@@ -1,0 +1,158 @@
+"""A key changes with everything that may change a result, and with little else."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskgraph.pools.calls import CallSeries, unpack
+from tests.pooled import alone
+
+SCRIPT = """
+import dataclasses, enum, functools, os, sys, numpy as np
+RATE, TABLE, UNUSED = 0.5, np.zeros(10_000), "unused"
+TABLE[7777] = 1
+class Mode(enum.Enum):
+    FAST = 2
+class Base:
+    shift = 3
+    @property
+    def scale(self): return 4
+@dataclasses.dataclass
+class Model(Base):
+    size: int = 5
+    @staticmethod
+    def apply(x): return x * RATE
+@functools.cache
+def cached(): return 6
+def make(factor):
+    return lambda x, power=7, *, bias=8: factor * x**power + bias
+inner = functools.partial(make(9), 10)
+def work():
+    found = [Model().apply(one) for one in TABLE if one in {11, "a"}]
+    return found, Mode.FAST, cached(), inner(), os.environ.get("POOL_CASE"), sys.argv
+"""
+EDITS = [
+    ("0.5", "0.25"),
+    ("7777", "7778"),
+    ("FAST = 2", "FAST = 0"),
+    ("shift = 3", "shift = 3.0"),
+    ("return 4", "return 0"),
+    ("int = 5", "int = 0"),
+    ("x * RATE", "x / RATE"),
+    ("return 6", "return 0"),
+    ("power=7", "power=0"),
+    ("bias=8", "bias=0"),
+    ("make(9)", "make(0)"),
+    (", 10)", ", 0)"),
+    ("{11", "{0"),
+]
+
+
+def key(function, *arguments, **keywords):
+    return CallSeries().pack(function, arguments, keywords).call.key
+
+
+@pytest.fixture(params=["script", "helper function", "helper module"])
+def key_of(request, monkeypatch, tmp_path):
+    def key_of(source):
+        module = ModuleType("__main__" if request.param == "script" else "pool_helper")
+        module.__file__ = str(tmp_path / "pool_helper.py")
+        monkeypatch.setitem(sys.modules, "pool_helper", module)
+        exec(source, vars(module))
+        return key((lambda: module.work()) if request.param == "helper module" else module.work)
+
+    return key_of
+
+
+def test_each_edit_of_what_a_call_uses_changes_its_key(key_of):
+    assert not [old for old, new in EDITS if key_of(SCRIPT.replace(old, new)) == key_of(SCRIPT)]
+
+
+def test_line_numbers_and_other_variables_do_not(key_of):
+    assert key_of("# a comment\n" + SCRIPT.replace('"unused"', "None")) == key_of(SCRIPT)
+
+
+def test_the_command_line_a_named_environment_variable_and_a_version_do(key_of, monkeypatch):
+    keys = [key_of(SCRIPT)]
+    monkeypatch.setenv("POOL_CASE", "b")
+    keys.append(key_of(SCRIPT))
+    monkeypatch.setattr(sys, "argv", ["script.py", "--other"])
+    assert len({*keys, key_of(SCRIPT)}) == 3
+    before = key(np.sum)
+    monkeypatch.setattr(np, "__version__", "99")
+    assert key(np.sum) != before
+
+
+ATOMS = st.sampled_from([None, 0, 0.0, -0.0, False, 1, True, "", "a", b"a", b"s:a", np.float32(1), np.int32(1)])
+VALUES = st.recursive(
+    ATOMS, lambda inner: st.lists(inner, max_size=2) | st.tuples(inner) | st.dictionaries(ATOMS, inner, max_size=2)
+)
+
+
+@given(st.lists(VALUES, max_size=8, unique_by=repr))
+def test_different_arguments_have_different_keys(values):
+    assert len({key(print, value) for value in values} | {key(print, end=value) for value in values}) == 2 * len(values)
+
+
+@pytest.mark.parametrize("side", [2, 200])
+def test_arrays_with_the_same_bytes_differ_by_type_shape_and_order_and_arrive_as_they_are(side):
+    square = np.arange(side * side).reshape(side, side)
+    views = [square.view(dtype) for dtype in (float, ">i8", "M8[s]", "M8[ms]", "i4,i4")]
+    arrays = [square, square.T, square.ravel(), square[::-1], square[:, ::2], np.ma.masked_less(square, 1), *views]
+    assert len({key(print, array) for array in arrays}) == len(arrays)
+    for array in arrays:
+        (arrived,) = unpack(CallSeries().pack(print, [array], {}).call)[0].args
+        assert type(arrived) is type(array) and np.array_equal(arrived, array)
+
+
+def test_the_position_and_the_salt_count():
+    series = [CallSeries(0, b"a"), CallSeries(1, b"a"), CallSeries(0, b"b")]
+    assert len({one.pack(print, (), {}).call.key for one in series * 2}) == 6
+
+
+KEYS = """
+import taskgraph as tg
+from taskgraph.pools.calls import CallSeries
+{}
+print(CallSeries().pack(print, [value], {{}}).call.key.hex())
+"""
+OF_SEARCH = """
+from sklearn.dummy import DummyClassifier
+from sklearn.model_selection import GridSearchCV
+class Own(DummyClassifier):
+    names = {"a", "b", "c", "d"}
+def main(pool):
+    start = pool.start
+    pool.start = lambda calls: value.extend(one.call.key for one in calls) or start(calls)
+    GridSearchCV(Own(), {"constant": [NUMBER]}, n_jobs=-1).fit([[0]] * 10, [0, 1] * 5)
+value = []
+tg.pool(main)
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    "source",
+    [
+        pytest.param(OF_SEARCH, id="sklearn"),
+        pytest.param(SCRIPT + "value = work, NUMBER", id="script"),
+        pytest.param("import pandas\nvalue = pandas.DataFrame({'a': [NUMBER] * 9000, 'b': 'x'})", id="pandas"),
+        pytest.param("import numba\nK = NUMBER\nvalue = numba.njit(lambda x: x + K)", id="numba"),
+        pytest.param("import torch\nvalue = torch.full([3], NUMBER)", id="torch", marks=pytest.mark.torch),
+    ],
+)
+def test_another_process_computes_the_same_key(tmp_path, source):
+    def keys(seed, *numbers):
+        program = "".join(KEYS.format(source.replace("NUMBER", number)) for number in numbers)
+        done = alone(tmp_path, "-c", program, PYTHONHASHSEED=seed)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    first, edited = keys("1", "0", "1")
+    assert [first] == keys("2", "0") != [edited]

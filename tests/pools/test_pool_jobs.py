@@ -1,0 +1,200 @@
+"""Whole programs with a pool, under plain ``python`` and on ranks that die."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+import taskgraph as tg
+from taskgraph.testing import mpirun as launching
+from tests.pooled import WORKLOADS, alone, assert_resumes_on_more_ranks, assert_survives_kills, reuse_in
+
+CONTRACT, DRAWS = WORKLOADS.with_name("pool_contract.py"), WORKLOADS.with_name("pool_draws.py")
+EXAMPLE = WORKLOADS.parents[2] / "examples" / "search.py"
+
+
+def test_calls_give_the_same_results_on_ranks_as_under_plain_python_and_a_bad_one_fails_alone(mpirun, tmp_path):
+    plain = alone(tmp_path, CONTRACT)
+    assert (plain.returncode, plain.stderr) == (0, "")
+    done = mpirun.run(CONTRACT, ranks=2, cwd=tmp_path, timeout_s=150)
+    assert (done.status, done.stdout) == (0, plain.stdout), done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("workload", ["search", "forest", "evolution"])
+def test_a_library_survives_the_deaths_of_a_worker_and_of_main(mpirun, tmp_path, workload):
+    assert_survives_kills(mpirun, tmp_path, workload)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("workload", ["search", "forest", "evolution"])
+def test_a_library_resumes_on_more_ranks(mpirun, tmp_path, workload):
+    assert_resumes_on_more_ranks(mpirun, tmp_path, workload)
+
+
+GATED = """
+import taskgraph as tg
+import os, time
+
+def work(item):
+    print(f"began {item} under {os.getppid()}")
+    while item >= 6 and not os.path.exists("gate"):
+        time.sleep(0.05)
+    return item * item
+
+def main(pool):
+    return sum(pool.map(work, range(6))) + sum(pool.map(work, range(6, 9)))
+
+if result := tg.pool(main, checkpoint="saved", max_lost_s=0.1):
+    print("result", result)
+"""
+
+
+def starts_in(output):
+    return Counter(int(line.split()[1]) for line in output.splitlines() if line.startswith("began"))
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("victim", [0, 2])
+def test_a_dead_rank_costs_only_its_own_calls(mpirun, tmp_path, victim):
+    with mpirun.start(GATED, ranks=3, cwd=tmp_path, ulfm=True) as job:
+        running = {int(job.wait_for_line(rf"began {item} under (\d+)", 100)[1]): item for item in (6, 7, 8)}
+        pid = job.ranks()[victim]
+        os.kill(pid, signal.SIGKILL)
+        (tmp_path / "gate").touch()
+        done = job.finish(100)
+    assert done.status == 0 and "result 204" in done.stdout, done
+    repeated = {item for item, count in starts_in(done.stdout).items() if count > 1}
+    assert running[pid] in repeated and all(f"began {item} under {pid}" in done.stdout for item in repeated), done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("ranks", [None, 1, 3])
+def test_a_stop_does_not_wait_for_calls_and_any_number_of_ranks_resumes(mpirun, tmp_path, ranks):
+    (script := tmp_path / "gated.py").write_text(GATED)
+    with mpirun.start(script, ranks=2, cwd=tmp_path) as job:
+        job.wait_for_line("began 7", 100)
+        job.kill(signal.SIGUSR1)
+        stopped = job.finish(50)
+    assert stopped.status == 75 and "tried again" not in stopped.stderr, stopped
+    (tmp_path / "gate").touch()
+    done = alone(tmp_path, script) if ranks is None else mpirun.run(script, ranks=ranks, cwd=tmp_path)
+    assert "result 204" in done.stdout, done
+    assert (starts_in(done.stdout), reuse_in(done.stderr)) == ({6: 1, 7: 1, 8: 1}, (6, 6))
+
+
+EDITED = """
+import taskgraph as tg
+import os, time
+SCALE = 2
+
+def work(item):
+    import helper
+    return SCALE * item + helper.offset()
+
+def main(pool):
+    results = list(pool.map(work, range(4)))
+    if "FAIL" in os.environ:
+        time.sleep(1)
+        pool.submit(abs, 0).result()
+        raise KeyError("a typo")
+    return results
+
+if result := tg.pool(main, checkpoint="saved", checkpoint_every=1):
+    print(result)
+"""
+EDITS = {
+    "helper": ("helper.py", "10", "100", [100, 102, 104, 106], 0),
+    "main": ("edited.py", "return results", "return results[::-1]", [16, 14, 12, 10], 4),
+    "function": ("edited.py", "* item", "** item", [11, 12, 14, 18], 0),
+    "global": ("edited.py", "SCALE = 2", "SCALE = 3", [10, 13, 16, 19], 0),
+}
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("ranks", [None, 2])
+def test_no_result_is_reused_after_an_edit_that_may_change_it(mpirun, tmp_path, edit, ranks):
+    def run(**env):
+        return mpirun.run(script, ranks=ranks, cwd=tmp_path, env=env) if ranks else alone(tmp_path, script, **env)
+
+    name, old, new, result, reused = EDITS[edit]
+    (script := tmp_path / "edited.py").write_text(EDITED)
+    (tmp_path / "helper.py").write_text("def offset():\n    return 10\n")
+    assert "KeyError: 'a typo'" in run(FAIL="1").stderr
+    (tmp_path / name).write_text((tmp_path / name).read_text().replace(old, new))
+    done = run()
+    assert (done.stdout, reuse_in(done.stderr)) == (f"{result}\n", (reused, 5)), done
+
+
+@pytest.mark.soak
+def test_main_starts_again_if_its_process_crashes_and_is_told_of_a_setting_that_it_lacks(mpirun, tmp_path):
+    (tmp_path / "helper.py").write_text("K = 1\n")
+    (script := tmp_path / "crash.py").write_text(
+        "import taskgraph as tg, os, helper\n"
+        "helper.K = 10\n"
+        "tg.pool(lambda pool: os._exit(sum(pool.map(abs, [helper.K, 2]))), attempts=2)\n"
+    )
+    done = mpirun.run(script, ranks=2, cwd=tmp_path)
+    assert done.status == 1 and "main exited with status 3 in attempt 2 of 2" in done.stderr, done
+    assert reuse_in(done.stderr) == (2, 2) and "helper.K is 10 in the script, but 1 in main" in done.stderr
+
+
+@pytest.mark.soak
+def test_the_supervisor_keeps_the_remaining_ranks(tmp_path):
+    command = "-m", "taskgraph", "run", "-n", 2, DRAWS, 8, 8, 0.4
+    done = alone(tmp_path, *command, TASKGRAPH_FAULTS="kill rank=1 epoch=150")
+    assert (done.returncode, done.stdout) == (0, alone(tmp_path, DRAWS, 8, 8, 0).stdout), done
+    assert "the pool continues on 1 rank" in done.stderr and "new ranks" not in done.stderr
+
+
+@pytest.mark.soak
+def test_chaos_finds_the_same_result(tmp_path):
+    launch = launching.command(3, [str(DRAWS), "6", "12", "0.02"])
+    done = alone(tmp_path, "-m", "taskgraph", "chaos", "--runs", 3, "--seed", 0, "--", *launch)
+    assert done.returncode == 0 and "3 right" in done.stdout, done
+
+
+@pytest.mark.soak
+def test_a_debugger_stops_within_a_call(tmp_path):
+    (script := tmp_path / "debugged.py").write_text(
+        "import taskgraph as tg\n"
+        "def work(item):\n    breakpoint()\n    return item\n"
+        "tg.pool(lambda pool: pool.submit(work, 6).result())\n"
+    )
+    done = subprocess.run([sys.executable, script], input="p item * 7\nc\n", capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0 and "debugged.py(" in done.stdout and "(Pdb) 42" in done.stdout, done
+
+
+@pytest.mark.soak
+def test_the_example_finds_what_scikit_learn_finds_by_itself(mpirun, tmp_path):
+    plain = EXAMPLE.read_text().replace('tg.pool(main, name="search")', "main(None)").replace("n_jobs=-1", "n_jobs=1")
+    done = mpirun.run(EXAMPLE, ranks=2, timeout_s=150)
+    assert (done.status, done.stdout) == (0, alone(tmp_path, "-c", plain).stdout), done
+
+
+def test_a_main_that_submits_nothing_is_told_so(capsys):
+    assert tg.pool(lambda pool: 5) == 5
+    assert "main has submitted no call" in capsys.readouterr().err
+
+
+def test_the_function_is_not_shadowed_by_its_package():
+    from taskgraph.pools.api import pool
+
+    assert tg.pool is pool
+
+
+@pytest.mark.parametrize("option", ["attempts", "call_timeout_s", "records_mb", "initializer", "retries", "epochs"])
+def test_a_wrong_argument_is_named(option):
+    with pytest.raises(tg.UsageError, match=f"{option}=-1"):
+        tg.pool(print, **{option: -1})
+
+
+def test_a_call_cannot_use_the_pool():
+    with pytest.raises(tg.UsageError, match="only main can use the pool"):
+        tg.pool(lambda pool: pool.submit(lambda: pool.submit(abs, 1)))
