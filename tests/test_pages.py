@@ -292,9 +292,25 @@ def test_the_page_of_examples_has_every_example():
     assert sorted(shown) == sorted(str(script.relative_to(ROOT)) for script in scripts)
 
 
-def test_the_reference_has_every_public_name():
-    documented = set(re.findall(r"\.\. auto\w+:: taskgraph\.(\w+)", text_of("docs/api.md")))
-    assert set(tg.__all__) - documented == {"__version__"}
+def sections_of_the_api():
+    """Yield the page, name, visible text and Sphinx markup of each section."""
+    for page in ROOT.glob("docs/api-*.md"):
+        for section in re.findall(r"(?s)\n## `tg\.(\w+)`\n\n(.*?)<!-- site(.*?)-->", text_of(page)):
+            yield page.name, *section
+
+
+def test_each_section_of_the_reference_has_its_docstring_and_a_link_from_the_index():
+    for page, name, _, markup in sections_of_the_api():
+        assert re.search(rf"\.\. (auto\w+|py:data):: taskgraph\.{name}\b", markup)
+        assert f"[`tg.{name}`]({page}#tg{name.lower()})" in text_of("docs/api.md")
+
+
+def test_the_site_has_the_docstring_of_each_method_that_the_reference_names():
+    for _, name, text, markup in sections_of_the_api():
+        if listed := re.search(r":members: (.*)", markup):
+            named = re.findall(r"`(\w+)`", text)
+            methods = {one for one in named if inspect.isfunction(getattr(getattr(tg, name), one, None))}
+            assert methods <= set(listed[1].split(", ")), name
 
 
 def entries_of(page):
@@ -303,7 +319,7 @@ def entries_of(page):
 
 
 def test_the_reference_has_each_name_with_its_parameters_and_members_without_sphinx():
-    entries = [re.fullmatch(r"`tg\.(\w+)(?:\((.*?)\))?`(.*)", entry, re.DOTALL) for entry in entries_of("docs/api.md")]
+    entries = [re.fullmatch(r"(?s)`tg\.(\w+)(?:\((.*?)\))?`(.*)", text) for _, _, text, _ in sections_of_the_api()]
     assert sorted([*(entry[1] for entry in entries), "__version__"]) == sorted(tg.__all__)
     for name, shown, text in (entry.groups() for entry in entries):
         public = getattr(tg, name)

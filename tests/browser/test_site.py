@@ -20,7 +20,8 @@ def test_a_page_opens_without_a_network_and_fits_the_window(visit, source):
 
 
 def test_the_reference_has_each_public_name_and_command(visit):
-    names = visit(SITE / "docs" / "api.html", SITE).locator("dt.sig").evaluate_all("all => all.map(one => one.id)")
+    pages = [visit(path, SITE) for path in SITE.glob("docs/api-*.html")]
+    names = [name for page in pages for name in page.locator("dt.sig").evaluate_all("all => all.map(one => one.id)")]
     assert {name.split(".")[1] for name in names if name} >= set(tg.__all__) - {"__version__"}
     usages = visit(SITE / "docs" / "commands.html", SITE).locator("article").inner_text()
     assert not [name for name in main.commands if f"taskgraph {name} [OPTIONS]" not in usages]
