@@ -144,12 +144,13 @@ class _PoolJob(Job):
             remedy = "use attempts=" if option == "retries" else "leave it out"
             raise UsageError(f"{option}={options[option]!r} does not apply to a pool: {remedy}")
         launched = detect(os.environ)
+        ranks = 1 if launched is None else _number_of_ranks(launched)
         # Only a backup lets the records survive their host. In a single process, a stop has to interrupt the call.
-        defaults: dict[str, Any] = {"stop_timeout_s": 1} if launched is None else {"backups": 1}
+        defaults: dict[str, Any] = {"stop_timeout_s": 0} if launched is None else {"backups": min(ranks - 1, 1)}
         defaults = {option: value for option, value in defaults.items() if from_environment(option, os.environ) is None}
         super().__init__(
             (from_environment("name", os.environ) or "pool") if name is None else name,
-            1 if launched is None else _number_of_ranks(launched),
+            ranks,
             **defaults | options | _FIXED,
         )
         if self.config.check is not None:

@@ -75,7 +75,7 @@ class RecordedResults(SavedObjects):
         self._is_in_use = True
         self.inherited, self.reused = len(self._offsets), 0
         if names := edited(self.sources):
-            say(f"the recorded results are discarded, because these modules were modified: {', '.join(names)}")
+            say(f"the recorded results are discarded: the source or command line of {', '.join(names)} has changed")
             self.sources = {}
             self._clear()
 

@@ -16,7 +16,7 @@ from taskgraph.pools.messages import CallKey, Tick
 _SHORTEST_TICK_S, _LONGEST_TICK_S = 0.001, 0.25
 _SHORT_CALL_S, _BATCH_S = 0.02, 0.05
 """Calls below the first duration are dealt in batches that take the second."""
-_LATENESS = 0.03
+_LATENESS = 0.04
 """A result that something may be waiting for is collected after at most this fraction of a call's duration."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from contextlib import suppress
@@ -83,5 +84,8 @@ def _find(name: str, path: list[str]) -> str | None:
 
 def _digest_of_file(path: str) -> str | None:
     with suppress(OSError), open(path, "rb") as file:
-        return xxhash.xxh3_128_hexdigest(file.read())
+        content = file.read()
+        if re.search(rb"\b(argv|parse_args|parse_known_args)\b", content):  # its import may depend on the command line
+            content += repr(sys.argv[1:]).encode()
+        return xxhash.xxh3_128_hexdigest(content)
     return None

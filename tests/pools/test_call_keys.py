@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.pools.calls import CallSeries, unpack
+from taskgraph.pools.sources import ImportWatch, edited
 from tests.pooled import alone
 
 SCRIPT = """
@@ -89,6 +91,17 @@ def test_the_command_line_a_named_environment_variable_and_a_version_do(key_of, 
     assert key(np.sum) != before
 
 
+def test_a_module_that_reads_the_command_line_counts_as_edited_with_another_one(monkeypatch, tmp_path):
+    (path := tmp_path / "pool_options.py").write_text("import sys\nCASE = sys.argv[1:]\n")
+    os.utime(path, (0, 0))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "pool_options", SimpleNamespace(__file__=str(path)))
+    sources = ImportWatch().news()
+    assert "pool_options" not in edited(sources)
+    monkeypatch.setattr(sys, "argv", ["script.py", "other"])
+    assert "pool_options" in edited(sources)
+
+
 ATOMS = st.sampled_from([None, 0, 0.0, -0.0, False, 1, True, "", "a", b"a", b"s:a", np.float32(1), np.int32(1)])
 VALUES = st.recursive(
     ATOMS, lambda inner: st.lists(inner, max_size=2) | st.tuples(inner) | st.dictionaries(ATOMS, inner, max_size=2)
@@ -154,5 +167,5 @@ def test_another_process_computes_the_same_key(tmp_path, source):
         assert done.returncode == 0, done.stderr
         return done.stdout.split()
 
-    first, edited = keys("1", "0", "1")
-    assert [first] == keys("2", "0") != [edited]
+    first, other = keys("1", "0", "1")
+    assert [first] == keys("2", "0") != [other]

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from joblib import ParallelBackendBase
 
-from taskgraph.pools.adapters.sklearn import without_unused_context
+from taskgraph.pools.adapters.sklearn import is_same_wrapper, without_unused_context
 from taskgraph.pools.calls import CallSeries
 from taskgraph.pools.executor import PoolExecutor
+
+
+@dataclass
+class _Map:
+    series: CallSeries
+    function: Any = None
+    unfinished: set[Future[Any]] = field(default_factory=set)
 
 
 class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
@@ -27,7 +35,7 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
     def __init__(self, executor: PoolExecutor, width: int) -> None:
         super().__init__(nesting_level=0)
         self._executor, self._width = executor, width
-        self._maps = WeakKeyDictionary[Any, tuple[CallSeries, set[Future[Any]]]]()
+        self._maps = WeakKeyDictionary[Any, _Map]()
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of jobs. With 1, joblib runs the calls by itself."""
@@ -50,12 +58,15 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
     def submit(self, func: Any, callback: Any) -> Future[Any]:
         """Submit a batch of one call."""
         if callback.parallel.n_dispatched_tasks == 1:
-            self._maps[callback.parallel] = self._executor.new_series(), set()
-        series, unfinished = self._maps[callback.parallel]
+            self._maps[callback.parallel] = _Map(self._executor.new_series())
+        current = self._maps[callback.parallel]
         ((function, arguments, keywords),) = func.items
-        (future,) = self._executor.start([series.pack(function, arguments, without_unused_context(function, keywords))])
-        unfinished.add(future)
-        future.add_done_callback(unfinished.discard)
+        if not is_same_wrapper(function, current.function):  # the series packs a repeated function only once
+            current.function = function
+        submission = current.series.pack(current.function, arguments, without_unused_context(function, keywords))
+        (future,) = self._executor.start([submission])
+        current.unfinished.add(future)
+        future.add_done_callback(current.unfinished.discard)
         future.add_done_callback(callback)
         return future
 
@@ -65,7 +76,7 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel the calls of the map that has failed. Other maps may be using this backend too."""
-        for parallel, (_, unfinished) in list(self._maps.items()):
+        for parallel, current in list(self._maps.items()):
             if parallel._aborting:
-                for future in unfinished.copy():
+                for future in current.unfinished.copy():
                     future.cancel()

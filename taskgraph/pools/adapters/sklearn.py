@@ -1,4 +1,4 @@
-"""Remove the bookkeeping of unused callbacks from scikit-learn's calls."""
+"""Remove what scikit-learn creates anew for each call without need."""
 
 from __future__ import annotations
 
@@ -18,3 +18,12 @@ def without_unused_context(function: object, keywords: dict[str, Any]) -> dict[s
     if name != ("sklearn.model_selection._validation", "_fit_and_score"):
         return keywords
     return keywords | {"callback_ctx": None, "caller": None}  # only callbacks receive the caller
+
+
+def is_same_wrapper(one: object, other: object) -> bool:
+    """Return whether scikit-learn's ``delayed`` has wrapped the same function with the same settings twice."""
+    cls = type(one)
+    if cls is not type(other) or (cls.__module__, cls.__name__) != ("sklearn.utils.parallel", "_FuncWrapper"):
+        return False
+    ours, theirs = vars(one), vars(other)
+    return ours.keys() == theirs.keys() and all(ours[name] is theirs[name] for name in ours)
