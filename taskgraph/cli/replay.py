@@ -95,7 +95,7 @@ class _Replaying:
         say(f"replaying {self.replay}")
         player, failure, profile = None, None, cProfile.Profile()
         try:
-            player = Player(job.program(), self.replay)
+            player = Player(job._program_for_replay(index.format), self.replay)
             with profile if self.profiles else nullcontext():
                 player.run()
         except bdb.BdbQuit:

@@ -214,6 +214,10 @@ class Job(BaseJob):
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
 
+    def _program_for_replay(self, file_format: int) -> JobDefinition:
+        """Return the job that a replay has recorded. A ready-made graph overrides this if its channels change."""
+        return self.program()
+
     def _own_progress(self, epochs: int) -> OwnProgress | None:
         """Return the count for the progress line and ``--hang-timeout``, given the number of finished epochs.
 

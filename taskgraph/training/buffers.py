@@ -30,7 +30,7 @@ class Buffers:
         for prefix, module in modules.items():
             for key, buffer in module._buffers.items():
                 if buffer is not None and key not in module._non_persistent_buffers_set:
-                    name = names.setdefault(buffer, f"{prefix}.{key}")
+                    name = names.setdefault(buffer, f"{prefix}.{key}" if prefix else key)
                     self._places.setdefault(name, []).append((module._buffers, key))
 
     def __bool__(self) -> bool:

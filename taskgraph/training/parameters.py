@@ -30,6 +30,11 @@ def modules_of(recipe: Recipe) -> dict[str, Any]:
     return found
 
 
+def is_elementwise(optimizer: Any) -> bool:
+    """Return whether an optimizer gives the same result on slices. A subclass may need whole tensors."""
+    return any(type(optimizer) is getattr(torch.optim, name) for name in ELEMENTWISE)
+
+
 def has_hooks(optimizer: Any) -> bool:
     """Return whether the step of an optimizer calls hooks of the user."""
     return any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
@@ -97,9 +102,9 @@ class Parameters:
             for module in modules_of(recipe).values()
             if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.sparse
         }
-        # A hook may read any gradient, and a subclass may need whole tensors.
+        # A hook may read any gradient.
         may_slice = recipe.shard_optimizer and not any(map(has_hooks, recipe.optimizers))
-        elementwise, overlapping = [getattr(torch.optim, name) for name in ELEMENTWISE], self._overlapping()
+        overlapping = self._overlapping()
         sliced, whole, sparse = [], [], []
         for name, (optimizer, group) in sorted(self.owners.items()):
             parameter = self.by_name[name]
@@ -109,7 +114,7 @@ class Parameters:
             is_plain = has_no_gaps(parameter) and not parameter.is_complex() and parameter not in overlapping
             if is_sparse and takes_sparse(optimizer, group):
                 sparse.append(name)
-            elif may_slice and is_plain and type(optimizer) in elementwise:
+            elif may_slice and is_plain and is_elementwise(optimizer):
                 sliced.append((name, parameter.numel()))
             else:
                 whole.append(name)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import make_dataclass
 from typing import Any, cast
 
 from taskgraph.checkpoints.file import OBJECTS, WAITING, Head
@@ -22,7 +21,7 @@ from taskgraph.snapshots.object_index import ObjectIndex
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.entries import Missing
 from taskgraph.state.pickling import NO_TASK
-from taskgraph.training.layout import cut
+from taskgraph.training.first_graph import first_layout, first_objects
 from taskgraph.training.learner import Learner
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.settings import ScriptSettings
@@ -36,10 +35,6 @@ log = logging.getLogger(__name__)
 def beginning_in(began: Mapping[str, int]) -> TrialStart | None:
     """Return how the job of a checkpoint began, or None if it has the first layout."""
     return TrialStart(*(began[key] for key in TrialStart._fields)) if "rates" in began else None
-
-
-_FirstTraining = make_dataclass("Training", ["model", "optimizer", "schedule"], namespace={"__module__": __name__})
-"""The replicated object of the first layout. Its checkpoints refer to these names."""
 
 
 class _File:
@@ -73,9 +68,8 @@ class Resumer:
         self._training, self._saved, self._settings = training, saved, settings
         self.applies_edits = True
         self._notes: list[str] = []
-        self._first_layout: ObjectState | None = None
-        parameters = training.parameters
-        self._trained = [name for name in parameters.owners if parameters.by_name[name].requires_grad]
+        self._first_state: ObjectState | None = None
+        self._first_layout = first_layout(training)
 
     def restore(self, replica: Replica, store: CheckpointStore, manifest: Manifest) -> Epoch:
         """Restore a task. Return the epoch up to which its deferred calls had been made."""
@@ -141,11 +135,11 @@ class Resumer:
 
     def _restore_first_model(self, file: _File) -> list[str]:
         recipe, progress = self._training.recipe, self._training.progress
-        if self._first_layout is None:  # its paths must be those of the untrained objects
-            objects = _FirstTraining(recipe.model, recipe.optimizers[0], next(iter(recipe.schedules), None))
-            self._first_layout = ObjectState(NO_TASK, None, {"training": objects})
+        if self._first_state is None:  # its paths must be those of the untrained objects
+            objects = first_objects(recipe)
+            self._first_state = ObjectState(NO_TASK, None, {"training": objects})
             self._first_objects = objects
-        self._first_layout.from_parts(file.objects(0))
+        self._first_state.from_parts(file.objects(0))
         if (copy := self._first_objects.model) is not recipe.model:  # a compiled model comes back as a copy
             recipe.model.load_state_dict(copy.state_dict())
         vars(progress).update(vars(TrainingProgress(file.head.boundary, batches_version=1, has_learned=True)))
@@ -167,9 +161,7 @@ class Resumer:
         }
         if "optimizer" not in values:
             return buffers, {}
-        sizes = {name: training.parameters.by_name[name].numel() for name in self._trained}
-        width = -(-sum(sizes.values()) // manifest.num_tasks)
-        row = cut(sizes.items(), manifest.num_tasks, width, training.layout.longest_chunk)[task]
+        row = self._first_layout._replace(tasks=manifest.num_tasks).rows()[task]
         if len(row) != len(states := values["optimizer"]):
             raise UsageError(f"checkpoint {manifest.name} has other trained parameters: resume it with its own script")
         return buffers, dict(zip(row, states, strict=True))

@@ -213,10 +213,6 @@ class SavedTraining(ReplicatedState):
 
 
 def _refuse_missing(path: str) -> NoReturn:
-    if path.partition(".")[0] == "training":
-        raise UsageError(
-            "this replay has the graph of an earlier trainer: record it again, or use the version that did"
-        )
     raise Unkeepable(path, "in the saved state, but not in this process: every rank must create the same objects")
 
 

@@ -40,7 +40,8 @@ class _Work(NamedTuple):
 class SlicedStep:
     """Steps rows of the summed gradient, and applies the changes of all rows to the weights."""
 
-    def __init__(self, parameters: Parameters, layout: ParameterLayout) -> None:
+    def __init__(self, parameters: Parameters, layout: ParameterLayout, *, checks_finite: bool = True) -> None:
+        self._checks_finite = checks_finite
         self._parameters, self._longest = parameters, layout.longest_chunk
         numbers = {name: number for number, name in enumerate(layout.dense)}
         self._rows = [[self._piece(chunk, numbers[chunk[0]]) for chunk in row] for row in layout.rows()]
@@ -93,7 +94,7 @@ class SlicedStep:
             stand_in.param_groups, stand_in.state = list(own_groups.values()), states
             stand_in.step()
             stand_in.param_groups = stand_in.state = None  # they would keep the whole row alive
-        if not is_finite(joined):
+        if self._checks_finite and not is_finite(joined):
             for work, weights in zip(batch, copies, strict=True):
                 self._parameters.check_finite(work.piece.chunk[0], weights, step)
         for work, bits in zip(batch, joined.view(batch[0].piece.bits.dtype).split_with_sizes(lengths), strict=True):

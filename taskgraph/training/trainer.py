@@ -6,10 +6,11 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
 from taskgraph.errors import UsageError
-from taskgraph.graph.job import Job
+from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.notices import say
 from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.snapshots.definition import JobDefinition
@@ -265,6 +266,15 @@ class Trainer(Job):
     def program(self) -> JobDefinition:
         """Return the job for the engine."""
         from taskgraph.training.definition import TrainerDefinition
+
+        return TrainerDefinition(self, self._new_process())
+
+    def _program_for_replay(self, file_format: int) -> JobDefinition:
+        from taskgraph.training.first_graph import FirstLearner
+
+        return self.program() if file_format > 1 else GraphDefinition(self, partial(FirstLearner, self._new_process()))
+
+    def _new_process(self) -> TrainingProcess:
         from taskgraph.training.process import TrainingProcess
         from taskgraph.training.training import Training
 
@@ -274,4 +284,4 @@ class Trainer(Job):
         for parameter in training.parameters.by_name.values():
             parameter.grad = None
         self._process = TrainingProcess(training, self)
-        return TrainerDefinition(self, self._process)
+        return self._process

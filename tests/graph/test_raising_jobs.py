@@ -172,6 +172,14 @@ def test_a_replay_of_each_released_format_has_the_same_bits(tmp_path, sample):
     assert replayed.returncode == 0 and "12 values compared: the same bits" in replayed.stdout, replayed.stdout
 
 
+@pytest.mark.torch
+@pytest.mark.parametrize(("optimizer", "values"), [("divided", 52), ("whole", 28)])
+def test_a_replay_of_the_first_graph_of_the_trainer_has_the_same_bits(tmp_path, optimizer, values):
+    sample, program = RELEASED / f"replays/trainer/{optimizer}.replay", RELEASED / "programs/trainer_replayed.py"
+    replayed = python(tmp_path, "-m", "taskgraph", "replay", "--trust", sample, program, optimizer)
+    assert replayed.returncode == 0 and f"{values} values compared: the same bits" in replayed.stdout, replayed.stdout
+
+
 @pytest.mark.soak
 def test_the_jobs_before_that_of_a_replay_run_and_the_code_after_it_does_not(mpirun, tmp_path):
     program, env = ROOT / "tests/programs/random_graph.py", {"TASKGRAPH_REPLAY": "2:15-25"}
