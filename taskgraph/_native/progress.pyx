@@ -27,6 +27,7 @@ cdef extern from *:
     """
     bint exchange "tg_exchange"(int* word, int expected, int wanted) nogil
     int64_t load "tg_load"(int64_t* word) nogil
+    int load_state "tg_load"(int* word) nogil
     bint load_flag "tg_load"(bint* word) nogil
     void store "tg_store"(int64_t* word, int64_t value) nogil
     int sched_yield() nogil
@@ -39,7 +40,7 @@ cdef enum:
 cdef enum:
     POLL_NS = 100000            # between two polls of a transfer
     LOOK_NS = 1000000           # between two looks at the main thread
-    IDLE_NS = 10000000          # the same, once it has left nothing behind for `PATIENCE` looks
+    IDLE_NS = 10000000          # the same, once no transfer has needed this thread for `PATIENCE` looks
     PATIENCE = 1000
     EAGER_POLLS = 200           # a transfer that takes more waits for a busy rank, and gets a poll with each look
 
@@ -88,10 +89,14 @@ cdef class Progress:
             leaves, quiet = load(&self.leaves), quiet + 1
             nap.tv_nsec = LOOK_NS if quiet < PATIENCE else IDLE_NS
             if leaves != seen:
-                seen, quiet, polls, nap.tv_nsec = leaves, 0, 0, LOOK_NS
+                # Each look interrupts the main thread if no core is free. So only work for this thread renews its
+                # patience, and not a value that the main thread has gone on to transfer itself.
+                seen, polls = leaves, 0
+                if load_state(&self.state) == NOBODY:
+                    nap.tv_nsec = LOOK_NS
             elif leaves != done and exchange(&self.state, NOBODY, POLLER):
                 if self.streams.advance() | self.backlog.advance():
-                    polls = 0
+                    quiet = polls = 0
                 if not (self.streams.are_open() or self.backlog.are_open()) and self.poll():
                     done = leaves
                 else:
