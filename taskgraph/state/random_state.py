@@ -55,7 +55,7 @@ class _Watched:
         has_variate: Callable[[Any], bool],
         write: Callable[[Any], None] | None = None,
     ) -> None:
-        self._memory = memory
+        self.memory = memory
         self._variate = variate
         self._get = get
         self._set = set_
@@ -70,7 +70,7 @@ class _Watched:
         return self._state is not None and self._content() == self._before and not self._has_variate(self._state)
 
     def _content(self) -> tuple[bytes, object]:
-        return bytes(self._memory), self._variate()
+        return bytes(self.memory), self._variate()
 
     def take(self) -> Any:
         """Return the state."""
@@ -172,14 +172,26 @@ def positions() -> dict[str, object]:
 
 def seed_all(seed: int) -> None:
     """Seed the process's generators with a number of 128 bits."""
+    _seed_numpy(seed | 1 << 128)  # `random` is a Mersenne Twister too, and would give the same numbers for one seed
     random.seed(seed)
-    # `random` is a Mersenne Twister too, and would give the same numbers for the same words.
-    np.random.seed(np.frombuffer((seed | 1 << 128).to_bytes(20, "little"), "<u4"))
     for generators in libraries.generators.values():
         if hasattr(generators, "seed"):
             cast(GeneratorsOfDevices, generators).seed(seed >> 65)
         else:
             generators.restore(generators.seeded(seed >> 96))
+
+
+def _seed_numpy(seed: int) -> None:
+    """Seed `np.random` with the five words of a number. This overwrites the state of `random`.
+
+    NumPy takes longer to check an array of words than to seed itself. `random` derives the same state from them.
+    """
+    if memory := _numpy().memory:
+        np.random.seed(0)  # resets the position, and drops a second normal variate
+        random.seed(seed)
+        ctypes.memmove(memory, ctypes.addressof(_PYTHON.memory) + 4, 4 * 624)  # CPython stores the position first
+    else:
+        np.random.seed(np.frombuffer(seed.to_bytes(20, "little"), "<u4"))
 
 
 def seed_thread(states: States, task: int) -> None:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import itertools
 import operator
 import pickle
+import random
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.state import random_state
 from taskgraph.state.cached_results import CACHES
 from taskgraph.state.cpython import itertools_fields
 from taskgraph.state.cpython.bytecode import occurrences
@@ -117,3 +120,12 @@ def test_an_assignment_to_self_is_recognized_also_if_python_joins_the_two_loads(
         self.z = 1
 
     assert [one.follows_self for one in occurrences([method.__code__], "STORE_ATTR")] == [True, False, True]
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3**80, 2**128 - 1])
+def test_the_global_generators_are_seeded_as_by_their_own_functions(seed):
+    expected = np.random.RandomState(np.frombuffer((seed | 1 << 128).to_bytes(20, "little"), "<u4")).normal(size=999)
+    for _ in range(2):  # an odd number of normal variates leaves one behind
+        random_state.seed_all(seed)
+        assert np.array_equal(np.random.normal(size=999), expected)
+        assert random.getstate() == random.Random(seed).getstate()
