@@ -1,6 +1,6 @@
 """The time of a step of `tg.Trainer` over that of a tuned DistributedDataParallel, on two ranks with one thread each.
 
-python benchmarks/training.py [--rounds 5] [--length 1] [ROW ...]
+python benchmarks/training.py [--rounds 5] [--length 1] [--profile] [ROW ...]
 
 All compute the same micro-batches with fused AdamW (the sparse table with SGD). DDP has `gradient_as_bucket_view` and
 `no_sync`, and saves nothing. The "floor" makes the trainer's sums in plain mpi4py, without any protection. The three
@@ -9,6 +9,10 @@ take turns within the same two processes, and each ratio compares runs of one ro
 The trainer has its default protection. A run with fewer than three snapshots is too short for a fair share of them: its
 steps count without these, plus the share of time that the pacing allows snapshots. Memory is the peak of rank 0's
 anonymous memory during the timed steps. distilgpt2 needs transformers, which downloads the model.
+
+The sampler of `taskgraph top` has the rate that it has after a job's first 8 seconds. With --profile, one further round
+shows the milliseconds per step that rank 0 spends in each function of taskgraph or of the floor, with what it calls in
+other packages.
 """
 
 import argparse
@@ -24,29 +28,21 @@ RANKS = Path(__file__).resolve().with_name("training_ranks.py")
 FEWEST_STEPS = 6
 STEPS = {
     "mlp-2": 1200,
-    "mlp-16": 300,
-    "tensors-2": 1200,
-    "tensors-16": 300,
-    "convolutions-2": 60,
-    "convolutions-8": 20,
-    "files-2": 60,
-    "frozen-2": 40,
-    "sparse-2": 800,
-    "distilgpt2-2": 10,
-    "distilgpt2-8": 7,
+    "mlp-16": 200,
+    "convolutions-2": 40,
+    "convolutions-8": 14,
+    "files-2": 40,
+    "frozen-2": 30,
+    "sparse-2": 600,
+    "distilgpt2-2": 8,
+    "distilgpt2-8": 6,
 }
 """The steps of a run, by model and number of tasks."""
 
 
-def measure(row, rounds, length):
-    arguments = [
-        *row.split("-"),
-        str(max(int(STEPS[row] * length), FEWEST_STEPS)),
-        str(rounds),
-        "ddp",
-        "trainer",
-        "floor",
-    ]
+def measure(row, rounds, length, profiles):
+    steps = max(int(STEPS[row] * length), FEWEST_STEPS)
+    arguments = [*row.split("-"), str(steps), str(rounds), *["profile"] * profiles]
     command = [sys.executable, "-m", "taskgraph", "run", "-n", "2", RANKS, *arguments]
     environ = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with tempfile.TemporaryDirectory() as directory:
@@ -67,6 +63,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--length", type=float, default=1, help="a factor for the number of steps")
+    parser.add_argument("--profile", action="store_true", help="show where the time goes")
     parser.add_argument("rows", nargs="*", default=list(STEPS), help=", ".join(STEPS))
     args, found = parser.parse_args(), {}
     if unknown := set(args.rows) - STEPS.keys():
@@ -75,9 +72,10 @@ def main():
         f"{'':15} {'DDP':>10}   {'trainer over DDP':21} {'floor over DDP':21} memory beyond DDP's (with start and end)"
     )
     for row in args.rows:
-        runs = measure(row, args.rounds, args.length)
+        runs = measure(row, args.rounds, args.length, args.profile)
         ours, theirs = (
-            {key: median(run[key] for run in runs[name]) for key in runs[name][0]} for name in ("trainer", "ddp")
+            {key: median(run[key] for run in runs[name]) for key in ("s", "mb", "peak_mb")}
+            for name in ("trainer", "ddp")
         )
         ratios = {name: ratio(runs[name], runs["ddp"]) for name in ("trainer", "floor")}
         memory = {key: round(ours[key] - theirs[key]) for key in ("mb", "peak_mb")}
@@ -85,6 +83,8 @@ def main():
         print(
             f"{row:15} {1e3 * theirs['s']:7.1f} ms   {shown}   {memory['mb']:+} MB ({memory['peak_mb']:+})", flush=True
         )
+        for name, profile in runs.get("profiles", {}).items():
+            print(f"    {name}: " + ", ".join(f"{place} {1e3 * seconds:.3g}" for place, seconds in profile), flush=True)
         found[row] = ratios | memory
     print(json.dumps(found))
 

@@ -46,11 +46,6 @@ def mlp():
     return Workload(nn.Sequential(*hidden, nn.Linear(256, 10)), Samples(torch.randn(1 << 16, 64)), 64)
 
 
-def tensors():
-    work = mlp()
-    return work._replace(data=TensorDataset(*work.data.tensors))
-
-
 def convolutions(delay_s=0.0):
     model = nn.Sequential()
     for channels in [3] + 19 * [32]:

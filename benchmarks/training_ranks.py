@@ -5,9 +5,11 @@ import gc
 import itertools
 import json
 import re
+import signal
 import sys
 import threading
 import time
+from collections import Counter
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -22,6 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from taskgraph.protocol.pacing import WORK_PER_COST
 from taskgraph.training.saved import SavedTraining
+from taskgraph.watch import sampler as rank_sampler
 
 WORLD = MPI.COMM_WORLD
 RANK, OTHER = WORLD.rank, 1 - WORLD.rank
@@ -132,17 +135,40 @@ def measure(train, model, tasks, steps):
     is_too_short = train is trainer and has_snapshot.sum() < 3
     step_s = durations[~has_snapshot].mean() * (1 + 1 / WORK_PER_COST) if is_too_short else durations.mean()
     in_steps = max(size for at, size in memory if starts[0] < at < starts[-1])
-    return {"s": step_s, "mb": in_steps, "peak_mb": max(size for _, size in memory)}
+    return {"s": step_s, "mb": in_steps, "peak_mb": max(size for _, size in memory), "starts": starts.tolist()}
 
 
-def main(model, tasks, steps, rounds, *names):
+def profile(train, *row):
+    """Return the seconds per step in the costliest functions. A sample counts for the time since the one before."""
+    samples, ours = [], (str(Path(tg.__file__).parent), __file__)
+
+    def sample(number, frame):
+        # Python handles a signal when a function begins, so the time until then belongs to its caller.
+        while frame.f_back and (frame.f_lasti <= 4 or not frame.f_code.co_filename.startswith(ours)):
+            frame = frame.f_back
+        samples.append((time.perf_counter(), frame.f_code.co_qualname))
+
+    signal.signal(signal.SIGALRM, sample)
+    signal.setitimer(signal.ITIMER_REAL, 0.003, 0.003)
+    starts, seconds = measure(train, *row)["starts"], Counter()
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    for (before, _), (at, place) in itertools.pairwise(samples):
+        if starts[0] < at < starts[-1]:
+            seconds[place] += (at - before) / (len(starts) - 1)
+    return [("total", seconds.total()), *seconds.most_common(16)]
+
+
+def main(model, tasks, steps, rounds, profiles=False):
     SavedTraining.digests = timed(SavedTraining.digests, snapshots)  # each snapshot begins with these
+    rank_sampler.FIRST_SAMPLES = 0
     torch.set_num_threads(1)
     dist.init_process_group("gloo", Path("store").absolute().as_uri(), rank=RANK, world_size=2)
-    found = {name: [] for name in names}
+    row, found = (model, int(tasks), int(steps)), {"ddp": [], "trainer": [], "floor": []}
     for number in range(int(rounds)):
-        for name in names[:: -1 if number % 2 else 1]:
-            found[name].append(measure(globals()[name], model, int(tasks), int(steps)))
+        for train in [ddp, trainer, floor][:: -1 if number % 2 else 1]:
+            found[train.__name__].append(measure(train, *row))
+    if profiles:
+        found["profiles"] = {train.__name__: profile(train, *row) for train in (trainer, floor)}
     dist.destroy_process_group()
     if RANK == 0:
         print(json.dumps(found))
