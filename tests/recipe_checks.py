@@ -28,11 +28,13 @@ def undisturbed(make):
 
 
 def check_against_loop(make, tolerance):
-    plain, ported = built(make, 0.0), built(make, 0.0)
+    plain = built(make, 0.0)
     plain.loop()
-    assert digest(plain.result) != digest(ported.result)
-    assert trainer_of(ported, shuffle=False, tasks=ported.most_tasks).start() == 0
-    torch.testing.assert_close(ported.result.state_dict(), plain.result.state_dict(), rtol=0, atol=tolerance)
+    for shards in True, False:
+        ported = built(make, 0.0)
+        assert digest(plain.result) != digest(ported.result)
+        assert trainer_of(ported, shuffle=False, tasks=ported.most_tasks, shard_optimizer=shards).start() == 0
+        torch.testing.assert_close(ported.result.state_dict(), plain.result.state_dict(), rtol=0, atol=tolerance)
 
 
 def check_resume(make, folder):

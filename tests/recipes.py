@@ -304,7 +304,7 @@ def built(make, dropout):
 
 
 def trainer_of(found, **options):
-    common = {"batch_size": BATCH, "tasks": 5, "passes": PASSES, "strict": True}
+    common = {"batch_size": BATCH, "tasks": 5, "passes": PASSES, "strict": True, "shard_optimizer": True}
     return tg.Trainer(**common | found.arguments | options)
 
 

@@ -27,7 +27,6 @@ from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.gaps import Gap
-from taskgraph.tasks.context import Context
 from taskgraph.training.batches import Indices
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
@@ -76,6 +75,10 @@ class TrainerAudit:
         recipe, tables = self._recipe, ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
         hooks = [hook for one in recipe.optimizers for name in tables for hook in getattr(one, name, {}).values()]
         return {"after_step": recipe.after_step, "after_eval": recipe.after_eval, "the optimizer's hooks": hooks}
+
+    def unsaved_values(self) -> list[Any]:
+        """Return what the micro-batches use outside the saved objects, as it was at the start."""
+        return [value for holder in self._of_tasks.holders for value in holder.found.values()]
 
     def constants(self) -> dict[str, object]:
         """Return the numbers and texts outside the saved objects that the micro-batches use, by path."""
@@ -131,6 +134,9 @@ class TrainerAudit:
         step = self._process.step.number
         if step < self._next_step and step + 1 < self._recipe.steps:
             return False
+        if self._data_sees_state:
+            text = "workers= has no effect: data or collate uses the trainer or its state, which a worker would not see"
+            self._process.warn("workers", text)
         self._next_step = step + ((step - self._first_step) | 1)
         self._watch()
         return True
@@ -172,7 +178,7 @@ class TrainerAudit:
             if not change.holder.can_write:
                 self._report_untestable(change)
         changes = [change for change in changes if change.holder.can_write and change.path not in self._said]
-        trial = partial(self._trial, data, indices, number)
+        trial = partial(self.trial, data, indices, number)
         self._look_at_weights(trial)
         if seeds.unseeded_generators() != self._unseeded and trial([])[0] != trial([])[0]:
             why = "used by loss or data, so a repeated step gives another result"
@@ -229,7 +235,7 @@ class TrainerAudit:
                 elif isinstance(left[change.place], int):
                     self._ask(change.path, "loss or data")
 
-    def _trial(
+    def trial(
         self, data: Any, indices: Indices, number: int, undone: Sequence[ChangedValue]
     ) -> tuple[int | None, dict[Any, Any]]:
         """Compute a micro-batch with some changes undone, and leave everything as it was.
@@ -302,54 +308,6 @@ class TrainerAudit:
                 f"own. Does the result depend on it? Then pass it in state=, and change it in after_step or "
                 "after_eval. If it is only output, wrap it in tg.scratch; a plain number needs a dict for either",
             )
-
-    # ---- whether all processes have the same data ----
-
-    def compose_comparison(self, ctx: Context) -> None:
-        """Let each process load the same micro-batch. If their variables differ, they also compute its loss."""
-        inputs, results = ctx.allgather("inputs"), ctx.allgather("results")
-        speaks = self._process.is_first(ctx.task_id) or not self._process.tasks_cooperate
-        ctx.compose(lambda ins, outs: outs[0].put(self._describe_inputs() if speaks else None), outs=inputs)
-        ctx.compose(lambda ins, outs: outs[0].put(self._compare_inputs(ins[0]) if speaks else None), inputs, results)
-        ctx.compose(self._compare_results if ctx.task_id == 0 else lambda ins, outs: None, ins=results)
-
-    def _first_micro_batch(self) -> Indices:
-        return self._process.training.batches.micro_batch(self._process.step.number, 0)[0]
-
-    def _describe_inputs(self) -> tuple[int, int] | None:
-        recipe, process = self._recipe, self._process
-        if self._data_sees_state:
-            text = "workers= has no effect: data or collate uses the trainer or its state, which a worker would not see"
-            process.warn("workers", text)
-        if process.tasks_cooperate and len(process.step.contexts) == recipe.tasks:
-            return None
-        seed_micro_batch(recipe, process.step.number, 0)
-        batch, plain = load(recipe, recipe.data, self._first_micro_batch()), (*PLAIN, np.ndarray, torch.Tensor)
-        values = [value for holder in self._of_tasks.holders for value in holder.found.values()]
-        values += [item for value in values if type(value) is list for item in value[:100]]
-        variables = digest_of([value for value in values if isinstance(value, plain)])
-        return digest_of([batch, recipe.batches.samples]), variables
-
-    def _compare_inputs(self, inputs: Any) -> int | None:
-        described = set(filter(None, inputs.get(copy=False)))
-        if len({batch for batch, _ in described}) > 1:
-            if 0 in self._process.step.contexts:
-                self._report_difference("data", "the same indices give another batch")
-        elif len(described) > 1:
-            trial = partial(self._trial, self._recipe.data, self._first_micro_batch(), 0, [])
-            return result if (result := trial()[0]) == trial()[0] else None
-        return None
-
-    def _compare_results(self, ins: Any, outs: Any) -> None:
-        if len(set(ins[0].get()) - {None}) > 1:
-            self._report_difference("loss", "the same batch gives another result")
-
-    def _report_difference(self, subject: str, evidence: str) -> None:
-        remedy = (
-            "Every rank must build the same data, model and tables: set the seeds before any random split or "
-            "initialization, sort sets and directory listings, and do not divide the data among the ranks yourself"
-        )
-        self.add_finding(subject, f"different between the ranks: {evidence}", remedy)
 
 
 @contextmanager

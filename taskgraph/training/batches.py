@@ -52,16 +52,16 @@ class BatchPlan:
         first = batch * self.batch_size
         size = min(self.batch_size, self.samples - first)
         start, stop = _cuts(size, self.batch_size, self.tasks, self.version)[task : task + 2]
-        return self._samples_at(passes, np.arange(first + start, first + stop)), (stop - start) / size
+        return self._samples_at(passes, first + start, first + stop), (stop - start) / size
 
-    def _samples_at(self, passes: int, positions: Indices) -> Indices:
+    def _samples_at(self, passes: int, start: int, stop: int) -> Indices:
         if self.sampler is not None:
-            return self.sampler(passes)[positions]
+            return self.sampler(passes)[start:stop]
         if self.seed is None:
-            return positions
+            return np.arange(start, stop)
         if self.samples <= LONGEST_TABLE or self.version == 1:
-            return _order(self.samples, self.seed, passes)[positions]
-        return permuted(positions, self.samples, (self.seed, passes))
+            return _order(self.samples, self.seed, passes)[start:stop]
+        return permuted(np.arange(start, stop), self.samples, (self.seed, passes))
 
 
 @lru_cache(8)

@@ -22,7 +22,7 @@ from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.buffers import Buffers
-from taskgraph.training.gradients import Gradients, views_of
+from taskgraph.training.gradients import Gradients
 from taskgraph.training.layout import ParameterLayout
 from taskgraph.training.loading import load
 from taskgraph.training.losses import checked_loss
@@ -31,7 +31,7 @@ from taskgraph.training.process import TrainingProcess
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.sliced_step import SlicedStep
 from taskgraph.training.slices import cut_row
-from taskgraph.training.tensors import has_no_gaps
+from taskgraph.training.tensors import FlatViews, has_no_gaps
 from taskgraph.training.training import Training
 
 _Objects = make_dataclass("Training", ["model", "optimizer", "schedule"], namespace={"__module__": __name__})
@@ -67,8 +67,8 @@ class FirstLearner(Task):
             if not has_no_gaps(parameter):
                 parameter.data = parameter.data.contiguous()
         optimizer = self._recipe.optimizers[0]
-        may_slice = is_elementwise(optimizer) and not has_hooks(optimizer)
-        self._is_sliced = self._recipe.shard_optimizer and may_slice and not any(map(torch.is_complex, self._trained))
+        may_slice = self._recipe.shard_optimizer in (None, True) and is_elementwise(optimizer)
+        self._is_sliced = may_slice and not has_hooks(optimizer) and not any(map(torch.is_complex, self._trained))
 
     def init(self, framework: Framework) -> None:
         """Protect the state, for the replay to overwrite."""
@@ -114,7 +114,7 @@ class FirstLearner(Task):
         assert flat is not None
         self.training.model.zero_grad()
         rows = torch.as_tensor(flat.rows, device=self._parameters.device)
-        for view, is_used in zip(views_of(rows.view(-1), self._trained), flat.used, strict=True):
+        for view, is_used in zip(FlatViews(self._trained).of(rows), flat.used, strict=True):
             if not is_used:
                 view.zero_()
         outs[0].put(_as_sent(rows))
@@ -176,7 +176,7 @@ def apply_changes(step: SlicedStep, parameters: int, training: Any, changes: Seq
 
 def descend(trained: Sequence[Any], clip_norm: float | None, training: Any, rows: Any, used: Any, buffers: Any) -> None:
     """Make the step of an optimizer that is not divided."""
-    for parameter, view, is_used in zip(trained, views_of(torch.as_tensor(rows).view(-1), trained), used, strict=True):
+    for parameter, view, is_used in zip(trained, FlatViews(trained).of(torch.as_tensor(rows)), used, strict=True):
         parameter.grad = view.to(parameter.dtype) if is_used else None
     if clip_norm is not None:
         torch.nn.utils.clip_grad_norm_(trained, clip_norm)

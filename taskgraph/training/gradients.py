@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial, reduce
-from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -21,7 +20,7 @@ from taskgraph.protocol.reduction_tree import middle_of
 from taskgraph.training.layout import CHUNK_ON_CPU, ParameterLayout
 from taskgraph.training.losses import nodes_of
 from taskgraph.training.parameters import Parameters
-from taskgraph.training.tensors import has_no_gaps, host_zeros
+from taskgraph.training.tensors import FlatViews, host_zeros
 
 Span: TypeAlias = tuple[int, int]
 
@@ -133,7 +132,7 @@ class Gradients:
             sliced, whole = self._parameters[: len(self._layout.sliced)], self._parameters[len(self._layout.sliced) :]
             on_host = host_zeros(self._matrix_size + sum(one.numel() for one in whole), self._dtype, self._device)
             flat = torch.from_numpy(on_host).to(self._device)
-            views = views_of(flat, sliced) + views_of(flat[self._matrix_size :], whole)
+            views = FlatViews(sliced).of(flat) + FlatViews(whole).of(flat[self._matrix_size :])
             self._buffers[subtree] = _Buffer(on_host, flat, views)
         return self._buffers[subtree]
 
@@ -148,13 +147,6 @@ class Gradients:
         flat = buffer.on_device if is_total else buffer.on_host
         rows = flat[: self._matrix_size].reshape(self._layout.tasks, self._matrix_size // self._layout.tasks)
         return FlatGradient(rows, flat[self._matrix_size :], used, is_total)
-
-
-def views_of(flat: Any, parameters: Sequence[Any]) -> list[Any]:
-    """Return consecutive parts of a flat tensor, each with the shape and the memory order of a parameter."""
-    starts = accumulate((parameter.numel() for parameter in parameters), initial=0)
-    parts = ((flat[start : start + one.numel()], one) for one, start in zip(parameters, starts, strict=False))
-    return [part.as_strided(one.shape, one.stride()) if has_no_gaps(one) else part.view_as(one) for part, one in parts]
 
 
 def _accumulates_once(loss: Any) -> bool:

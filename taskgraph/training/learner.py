@@ -2,15 +2,16 @@
 
 An epoch of the graph is one step::
 
-    differentiate --(sums)--> receive --(totals)--> step --(changes)--> update of the model
-                                                                        evaluate --(scores)--> update
+    differentiate --(sums)--> receive --(norm)--> step --(changes)--> update of the model
+                                                                      evaluate --(scores)--> update
 
-A step composes only the collectives that it needs.
+A step composes only the collectives that it needs. Without slices, the sums go straight to the update.
 """
 
 from __future__ import annotations
 
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -22,12 +23,13 @@ from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.batches import BatchPlan, Indices
-from taskgraph.training.buffers import advice_on_buffers, digests_of, pack
+from taskgraph.training.buffers import digests_of, pack
 from taskgraph.training.evaluation import Scores
 from taskgraph.training.handover import Handover
 from taskgraph.training.loading import load, seed_micro_batch
-from taskgraph.training.losses import Divisors, advice_on_weights, checked_loss, divisors_of, split_weight
+from taskgraph.training.losses import Divisors, checked_loss, divisors_of, split_weight
 from taskgraph.training.process import Totals, TrainingProcess
+from taskgraph.training.same_inputs import InputComparison
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.slices import Slices, address, cut_row
 
@@ -57,7 +59,7 @@ class Learner(Task):
         if epoch == 0:
             ctx.on_commit(self.first_step_is_safe)
         if epoch == self._training.progress.first_step:
-            self._audit.compose_comparison(ctx)
+            InputComparison(self._process, self._audit).compose(ctx)
         if self._training.layout != self._training.progress.layout:
             mail, unsliced = ctx.exchange("slices"), ctx.allgather("unsliced")
             ctx.compose(self.send_slices, outs=(mail, unsliced))
@@ -71,25 +73,27 @@ class Learner(Task):
 
     def _compose_step(self, ctx: Context, step: int) -> None:
         layout = self._training.layout
-        totals = ctx.allreduce("totals")
-        sums = [ctx.reduce_scatter("rows")] if layout.sliced else []
+        common = {"totals": ctx.allreduce("totals")}
         if layout.whole:
-            sums.append(ctx.allreduce("whole"))
+            common["whole"] = ctx.allreduce("whole")
         if layout.sparse:
-            sums.append(ctx.allgather("sparse"))
+            common["sparse"] = ctx.allgather("sparse")
         if step < _COMPARED_STEPS or step.bit_count() == 1:
-            sums.append(ctx.allgather("divisors"))
+            common["divisors"] = ctx.allgather("divisors")
         if step < 2 and self._training.buffers:
-            sums.append(ctx.allgather("digests"))
-        buffers = [ctx.broadcast("buffers")] if self._training.buffers else []
-        changes = [ctx.allgather("changes")] if layout.sliced else []
+            common["digests"] = ctx.allgather("digests")
+        buffers = {"buffers": ctx.broadcast("buffers")} if self._training.buffers else {}
 
-        ctx.compose(self.differentiate, outs=sums)
-        if buffers and self._id == 0:
-            ctx.compose(self.send_buffers, outs=buffers)
-        ctx.compose(self.receive, ins=sums, outs=totals)
-        ctx.compose(self.step, ins=totals, outs=changes)
-        ctx.update(self._process.finish_step, "training", changes + buffers, copy=False)
+        sums = [*common.values(), ctx.reduce_scatter("rows")] if layout.sliced else [*common.values()]
+        ctx.compose(self.differentiate, outs=[*sums, *buffers.values()] if self._id == 0 else sums)
+        if layout.sliced:
+            norm, changes = ctx.allreduce("norm"), ctx.allgather("changes")
+            ctx.compose(self.receive, ins=sums, outs=norm)
+            ctx.compose(self.step, ins=norm, outs=changes)
+            ins = {"changes": changes} | buffers
+        else:
+            ins = common | buffers
+        ctx.update(partial(self._process.finish_step, list(ins)), "training", list(ins.values()), copy=False)
 
     def first_step_is_safe(self) -> None:
         """Free the copy of the initial state. Checkpoints may refer to this method by its name."""
@@ -117,7 +121,7 @@ class Learner(Task):
     # ---- a step ----
 
     def differentiate(self, ins: Any, outs: Any) -> None:
-        """Put the weighted gradient of the micro-batch."""
+        """Put the weighted gradient of the micro-batch, and its totals with a flag for each dense parameter."""
         process, training, ends = self._process, self._training, {end.tag: end for end in outs}
         indices, share = training.batches.micro_batch(process.step.number, self._id)
         for name in training.progress.replaced_buffers:
@@ -133,8 +137,8 @@ class Learner(Task):
         if self._is_audited:
             self._audit.after_micro_batch(self._recipe.data, indices, 0)
 
-        self._used = flat.used if flat else [False] * (len(training.layout.sliced) + len(training.layout.whole))
-        self._totals = Totals(
+        used = flat.used if flat else [False] * (len(training.layout.sliced) + len(training.layout.whole))
+        totals = Totals(
             loss=loss.item() * factor if loss is not None and factor else 0.0,
             weight=weight or 0.0,
             weighted=weight is not None,
@@ -142,6 +146,8 @@ class Learner(Task):
             processes=process.is_first(self._id),
         )
         values = {
+            "totals": np.array([*totals, *used], float),
+            "buffers": pack(self.buffers) if "buffers" in ends else None,
             "rows": ABSENT if flat is None or flat.is_total else flat.rows,
             "whole": ABSENT if flat is None or flat.is_total else flat.whole,
             "sparse": sparse,
@@ -168,34 +174,21 @@ class Learner(Task):
         finally:
             self._process.output = None
 
-    def send_buffers(self, ins: Any, outs: Any) -> None:
-        """Put this task's buffers, for the model."""
-        outs[0].put(pack(self.buffers))
-
     def receive(self, ins: Any, outs: Any) -> None:
-        """Take the summed gradient, and put this task's totals, followed by a flag for each dense parameter."""
-        process, totals, ends = self._process, self._totals, {end.tag: end for end in ins}
-        if not process.step.has_received:
-            common = {name: end.get(copy=False) for name, end in ends.items() if name != "rows"}
-            process.receive(common.get("whole"), common.get("sparse", ()))
-            for name, advise in ("divisors", advice_on_weights), ("digests", advice_on_buffers):
-                if name in common and (advice := advise([one for one in common[name] if one is not None])):
-                    process.warn(name, advice)
-        if "rows" in ends:
-            total = process.step.total
-            row = torch.from_numpy(ends["rows"].get()) if total is None else total.rows[self._id]
-            process.step.rows[self._id] = row.to(self._training.parameters.device), self.slices
-        if self._recipe.clip_norm is not None:
-            totals = totals._replace(squared_norm=process.squared_norm(self._id))
-        outs[0].put(np.array([*totals, *self._used], float))
+        """Take this task's row of the summed gradient, and put its part of the squared norm."""
+        process, step = self._process, self._process.step
+        if step.totals is None:
+            process.receive({end.tag: end.get(copy=False) for end in ins[:-1]})
+        row = torch.from_numpy(ins[-1].get()) if step.total is None else step.total.rows[self._id]
+        step.rows[self._id] = row.to(self._training.parameters.device), self.slices
+        outs[0].put(process.squared_norm(self._id))
 
     def step(self, ins: Any, outs: Any) -> None:
         """Put what the optimizer changes in this task's row. The first task of a process steps the rows of all."""
         step = self._process.step
-        if step.totals is None:
-            self._process.step_rows(ins[0].get().tolist())
-        if outs:
-            outs[0].put(step.rows[self._id][0].cpu().numpy() if step.total is None else 0, copy=False)
+        if step.scale is None:
+            self._process.step_rows(ins[0].get())
+        outs[0].put(step.rows[self._id][0].cpu().numpy() if step.total is None else 0, copy=False)
 
     def evaluate(self, ins: Any, outs: Any) -> None:
         """Put the scores of this task's share of the samples."""

@@ -14,6 +14,8 @@ from taskgraph.training.recipe import Recipe
 from taskgraph.training.tensors import has_no_gaps, is_finite
 
 ELEMENTWISE = "SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta", "ASGD", "Rprop"
+MOST_UNDIVIDED = 1 << 18
+"""Up to this many weights, each process steps them all by default. Exchanging slices would take longer."""
 
 
 class Diverged(TaskgraphError):
@@ -102,32 +104,38 @@ class Parameters:
             for module in modules_of(recipe).values()
             if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.sparse
         }
-        # A hook may read any gradient.
-        may_slice = recipe.shard_optimizer and not any(map(has_hooks, recipe.optimizers))
+        trained = [name for name in sorted(self.owners) if self.by_name[name].requires_grad or name in earlier]
+        sparse = [name for name in trained if self._stays_sparse(name, embeddings)]
+        dense = {name: self.by_name[name] for name in trained if name not in sparse}
+
+        wants_slices = recipe.shard_optimizer
+        if wants_slices is None:
+            wants_slices = sum(parameter.numel() for parameter in dense.values()) > MOST_UNDIVIDED
+        may_slice = wants_slices and not any(map(has_hooks, recipe.optimizers))  # a hook may read any gradient
         overlapping = self._overlapping()
-        sliced, whole, sparse = [], [], []
-        for name, (optimizer, group) in sorted(self.owners.items()):
-            parameter = self.by_name[name]
-            if not (parameter.requires_grad or name in earlier):
-                continue
-            is_sparse = parameter in embeddings or isinstance(optimizer, torch.optim.SparseAdam)
+        sliced, whole = [], []
+        for name, parameter in dense.items():
             is_plain = has_no_gaps(parameter) and not parameter.is_complex() and parameter not in overlapping
-            if is_sparse and takes_sparse(optimizer, group):
-                sparse.append(name)
-            elif may_slice and is_plain and is_elementwise(optimizer):
+            if may_slice and is_plain and is_elementwise(self.owners[name][0]):
                 sliced.append((name, parameter.numel()))
             else:
                 whole.append(name)
         longest = CHUNK_ON_CPU if self.device.type == "cpu" else CHUNK_ON_DEVICE
         return ParameterLayout(tuple(sliced), tuple(whole), tuple(sparse), recipe.tasks, longest)
 
-    def check_finite(self, name: str, weights: Any, step: int) -> None:
-        """Raise `Diverged` unless the new weights of a parameter are finite. `step` counts from 0."""
-        if not is_finite(weights) and (name not in self._may_be_infinite or weights.isnan().any()):
-            raise Diverged(
-                f"the training has diverged: step {step + 1} makes {name} NaN or infinite. No checkpoint has these "
-                "weights. Lower the learning rate, set clip_norm=, or look for a micro-batch whose loss is NaN"
-            )
+    def _stays_sparse(self, name: str, embeddings: Collection[Any]) -> bool:
+        optimizer, group = self.owners[name]
+        is_sparse = self.by_name[name] in embeddings or isinstance(optimizer, torch.optim.SparseAdam)
+        return is_sparse and takes_sparse(optimizer, group)
+
+    def check_finite(self, changed: Mapping[str, Any], step: int) -> None:
+        """Raise `Diverged` unless some new weights, by the name of their parameter, are finite in a step from 0."""
+        for name, weights in changed.items():
+            if not is_finite(weights) and (name not in self._may_be_infinite or weights.isnan().any()):
+                raise Diverged(
+                    f"the training has diverged: step {step + 1} makes {name} NaN or infinite. No checkpoint has these "
+                    "weights. Lower the learning rate, set clip_norm=, or look for a micro-batch whose loss is NaN"
+                )
 
     def _owned(self) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
         for optimizer in self._recipe.optimizers:

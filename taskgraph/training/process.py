@@ -6,25 +6,26 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from numpy.typing import NDArray
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from taskgraph.errors import UsageError
 from taskgraph.graph.random_streams import call_seeded
 from taskgraph.tasks.context import Context
-from taskgraph.training.buffers import pack, unpack
+from taskgraph.training.buffers import advice_on_buffers, pack, unpack
 from taskgraph.training.evaluation import Scores, checked_metrics, joined, means_of
-from taskgraph.training.gradients import FlatGradient, Gradients, join_sparse, take_sparse, views_of
+from taskgraph.training.gradients import FlatGradient, Gradients, join_sparse, take_sparse
 from taskgraph.training.layout import CHUNK_ON_CPU
 from taskgraph.training.loading import Workers, on_device
-from taskgraph.training.parameters import has_hooks, takes_sparse
+from taskgraph.training.losses import advice_on_weights
+from taskgraph.training.parameters import has_hooks, is_elementwise, takes_sparse
 from taskgraph.training.sliced_step import SlicedStep, in_dtype_of
 from taskgraph.training.slices import Slices, return_to_optimizers, state_withheld
-from taskgraph.training.tensors import as_tensor
+from taskgraph.training.tensors import FlatViews, as_tensor
 from taskgraph.training.training import Training
 
 log = logging.getLogger(__name__)
@@ -46,7 +47,6 @@ class Totals(NamedTuple):
     weighted: float = 0.0
     unweighted: float = 0.0
     processes: float = 0.0
-    squared_norm: float = 0.0
 
 
 @dataclass
@@ -72,12 +72,11 @@ class CurrentStep:
     number: int
     contexts: dict[int, Context] = field(default_factory=dict)
     total: FlatGradient | None = None
-    has_received: bool = False
     totals: Totals | None = None
     used: Sequence[float] = ()
     whole: dict[str, Any] = field(default_factory=dict)
     rows: dict[int, tuple[Any, Slices]] = field(default_factory=dict)
-    scale: float = 1.0
+    scale: float | None = None
 
 
 class TrainingProcess:
@@ -103,6 +102,7 @@ class TrainingProcess:
         self._workers: Workers | None = None
         self._gradients: Gradients | None = None
         self._revision = 0
+        self._may_draw = bool(self.recipe.schedules) or not all(map(is_elementwise, self.recipe.optimizers))
         self._modes: dict[Any, bool] = {}
         self._warned: set[str] = set()
 
@@ -152,6 +152,7 @@ class TrainingProcess:
         if self._gradients is None or self._revision != self.training.revision:
             self._gradients = Gradients(parameters, layout, self.step.contexts if self.tasks_cooperate else ())
             self._sliced_step = SlicedStep(parameters, layout)
+            self._whole_views = FlatViews([parameters.by_name[name] for name in layout.whole])
             self._untrained = sorted(parameters.by_name.keys() - {*layout.dense, *layout.sparse})
             self._revision = self.training.revision
         for parameter in parameters.by_name.values():
@@ -170,21 +171,28 @@ class TrainingProcess:
 
     # ---- the summed gradient ----
 
-    def receive(self, whole: NDArray[Any] | None, sparse: Sequence[Mapping[str, Any]]) -> None:
-        """Take the gradients that are the same for all tasks."""
+    def receive(self, common: Mapping[str, Any]) -> None:
+        """Take the results that are the same for all tasks, by the tags of their collectives."""
         step, parameters, layout = self.step, self.training.parameters, self.training.layout
-        step.has_received = True
-        if whole is not None:
-            tensors = [parameters.by_name[name] for name in layout.whole]
-            flat = as_tensor(whole) if step.total is None else step.total.whole
-            views = views_of(flat.to(parameters.device, copy=True), tensors)  # aligned alike in every process
-            step.whole = dict(zip(layout.whole, views, strict=True))
+        numbers = common["totals"].tolist()
+        step.totals, step.used = Totals(*numbers[: len(Totals._fields)]), numbers[len(Totals._fields) :]
+        if step.totals.weighted and step.totals.unweighted:
+            raise UsageError("loss returned a weight for only some micro-batches of a step: return one for all")
+        for name, advise in ("divisors", advice_on_weights), ("digests", advice_on_buffers):
+            if name in common and (advice := advise([one for one in common[name] if one is not None])):
+                self.warn(name, advice)
+        if layout.whole:
+            flat = as_tensor(common["whole"]) if step.total is None else step.total.whole
+            views = self._whole_views.of(flat.to(parameters.device, copy=True))  # aligned alike in every process
+            step.whole = dict(compress(zip(layout.whole, views, strict=True), step.used[len(layout.sliced) :]))
         for name in layout.sparse:
-            if parts := [task[name] for task in sparse if name in task]:
+            if parts := [task[name] for task in common["sparse"] if name in task]:
                 step.whole[name] = join_sparse(parameters.by_name[name], parts)
 
     def squared_norm(self, task: int) -> float:
         """Return a task's part of the squared norm of the sum. Short pieces keep the rounding error small."""
+        if self.recipe.clip_norm is None:
+            return 0.0
         tensors = [self.step.rows[task][0]] if task in self.step.rows else []
         if task == 0:
             tensors += [one.coalesce().values() if one.is_sparse else one for one in self.step.whole.values()]
@@ -192,18 +200,13 @@ class TrainingProcess:
         norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist() if pieces else []
         return float(sum(norm * norm for norm in norms))
 
-    def step_rows(self, numbers: list[float]) -> None:
-        """Take the totals of all tasks, and step the rows of this process. Each then holds its changes."""
-        step, layout, clip_norm = self.step, self.training.layout, self.recipe.clip_norm
-        step.totals, step.used = Totals(*numbers[: len(Totals._fields)]), numbers[len(Totals._fields) :]
-        if step.totals.weighted and step.totals.unweighted:
-            raise UsageError("loss returned a weight for only some micro-batches of a step: return one for all")
+    def step_rows(self, squared_norm: float) -> None:
+        """Find the scale of the gradient, and step the rows of this process, if any. Each then holds its changes."""
+        step, clip_norm = self.step, self.recipe.clip_norm
+        assert step.totals is not None
         step.scale = 1 / (step.totals.weight or 1)
         if clip_norm is not None:  # as in `clip_grad_norm_`
-            step.scale *= min(clip_norm / (math.sqrt(step.totals.squared_norm) * step.scale + 1e-6), 1.0)
-        for name, is_used in zip(layout.whole, step.used[len(layout.sliced) :], strict=True):
-            if not is_used:
-                del step.whole[name]
+            step.scale *= min(clip_norm / (math.sqrt(squared_norm) * step.scale + 1e-6), 1.0)
         self._sliced_step.step(step.rows, step.used, step.scale, step.number)
 
     # ---- the updates, which run once in each process ----
@@ -216,24 +219,28 @@ class TrainingProcess:
             parameters.owners[name][0].state.pop(parameters.by_name[name], None)
         training.progress.layout = tuple(training.layout)
 
-    def finish_step(self, training: Training, *values: Any) -> None:
-        """Change the weights, given the changes of all rows and the buffers of task 0, if there are such."""
-        recipe, step = self.recipe, self.step
+    def finish_step(self, tags: Sequence[str], training: Training, *values: Any) -> None:
+        """Change the weights and the buffers, given the results of the collectives with some tags."""
+        recipe, step, received = self.recipe, self.step, dict(zip(tags, values, strict=True))
         if training.layout.sliced:
-            rows = (
-                step.rows.pop(task)[0] if task in step.rows else as_tensor(row) for task, row in enumerate(values[0])
-            )
+            changes = enumerate(received["changes"])
+            rows = (step.rows.pop(task)[0] if task in step.rows else as_tensor(row) for task, row in changes)
             self._sliced_step.apply(rows, step.used)
-        buffers = unpack(values[-1]) if training.buffers else {}
-        training.buffers.fill(buffers)
+        else:
+            self.receive(received)
+            self.step_rows(self.squared_norm(0))
+        if buffers := unpack(received["buffers"]) if training.buffers else {}:
+            training.buffers.fill(buffers)
         training.progress.replaced_buffers = ()
         self._report_step()
 
         evaluates = recipe.evaluates_after(step.number + 1)
         if recipe.after_step is not None or evaluates or any(map(has_hooks, recipe.optimizers)):
             self._run_users_code(0, buffers, self._step_optimizers)
-        elif step.whole or recipe.schedules:
+        elif self._may_draw:
             call_seeded((recipe.seed, "training", step.number, 0), self._step_optimizers)
+        elif step.whole:
+            self._step_optimizers()
         training.progress.step = step.number + 1
 
     def _report_step(self) -> None:
@@ -262,11 +269,12 @@ class TrainingProcess:
             parameters.by_name[name].grad = in_dtype_of(parameters.by_name[name], gradient)
         for optimizer in recipe.optimizers:
             optimizer.step()
+        changed = {}
         for name, gradient in gradients.items():
             parameter = parameters.by_name[name]
             parameter.grad = None
-            changed = parameter.detach().index_select(0, gradient._indices()[0]) if gradient.is_sparse else parameter
-            parameters.check_finite(name, changed, step.number)
+            changed[name] = parameter.data.index_select(0, gradient._indices()[0]) if gradient.is_sparse else parameter
+        parameters.check_finite(changed, step.number)
         for schedule in recipe.schedules:
             if not isinstance(schedule, ReduceLROnPlateau):
                 schedule.step()
@@ -310,8 +318,8 @@ class TrainingProcess:
         training.progress.replaced_buffers += tuple(training.buffers.differing_from(buffers))
         for parameter in training.parameters.by_name.values():
             parameter.grad = None
-        for name in training.layout.dense:
-            training.parameters.check_finite(name, training.parameters.by_name[name], self.step.number)
+        dense = {name: training.parameters.by_name[name] for name in training.layout.dense}
+        training.parameters.check_finite(dense, self.step.number)
 
     def _log(self, numbers: Mapping[str, float]) -> None:
         self.training.progress.metrics.update(numbers)

@@ -31,7 +31,7 @@ class Recipe:
     seed: int
     clip_norm: float | None
     autocast: Any
-    shard_optimizer: bool
+    shard_optimizer: bool | None
     deterministic: bool
 
     eval_data: Any

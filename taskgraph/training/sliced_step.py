@@ -96,7 +96,7 @@ class SlicedStep:
             stand_in.param_groups = stand_in.state = None  # they would keep the whole row alive
         if self._checks_finite and not is_finite(joined):
             for work, weights in zip(batch, copies, strict=True):
-                self._parameters.check_finite(work.piece.chunk[0], weights, step)
+                self._parameters.check_finite({work.piece.chunk[0]: weights}, step)
         for work, bits in zip(batch, joined.view(batch[0].piece.bits.dtype).split_with_sizes(lengths), strict=True):
             torch.bitwise_xor(work.piece.bits, bits, out=_change_in(work.in_row, work.piece))
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import cmath
+from collections.abc import Sequence
+from itertools import accumulate
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +21,22 @@ def memory_of(tensor: Any) -> Any:
 def has_no_gaps(tensor: Any) -> bool:
     """Return whether a tensor is contiguous for some order of its axes."""
     return bool(tensor.is_contiguous() or tensor.permute(tensor.dim_order()).is_contiguous())
+
+
+class FlatViews:
+    """Cuts a flat tensor into consecutive views, each with the shape and the memory order of a parameter."""
+
+    def __init__(self, parameters: Sequence[Any]) -> None:
+        starts = accumulate((parameter.numel() for parameter in parameters), initial=0)
+        self._places = [
+            (one.shape, (one if has_no_gaps(one) else torch.empty(one.shape, device="meta")).stride(), start)
+            for one, start in zip(parameters, starts, strict=False)
+        ]
+
+    def of(self, flat: Any) -> list[Any]:
+        """Return the views of a contiguous tensor."""
+        offset = flat.storage_offset()
+        return [flat.as_strided(shape, strides, offset + start) for shape, strides, start in self._places]
 
 
 def as_tensor(array: NDArray[Any]) -> Any:
@@ -39,4 +58,4 @@ def host_zeros(size: int, dtype: Any, device: Any) -> NDArray[Any]:
 def is_finite(tensor: Any) -> bool:
     """Return whether all elements are finite. Their sum tells quickly, unless it overflows."""
     tensor = tensor.detach()
-    return bool(np.isfinite(tensor.sum().item()) or tensor.isfinite().all())
+    return bool(cmath.isfinite(tensor.sum().item()) or tensor.isfinite().all())

@@ -82,6 +82,7 @@ class Trainer(Job):
         mode. `outputs` has the results of `metrics` for all samples. It may return a dict of further metrics.
     shard_optimizer
         Whether to divide the state and the step of an elementwise optimizer, such as SGD or AdamW, among the tasks.
+        By default they are divided if more than 262,144 weights are trained.
     deterministic
         Whether to use PyTorch's deterministic kernels during `start`. Without them, the bits may differ between runs.
     name, **options
@@ -137,7 +138,7 @@ class Trainer(Job):
         eval_every: int | None = None,
         metrics: Callable[[Any, Any], Any] | None = None,
         after_eval: Callable[[Trainer, dict[str, Any]], Mapping[str, SupportsFloat] | None] | None = None,
-        shard_optimizer: bool = True,
+        shard_optimizer: bool | None = None,
         deterministic: bool = True,
         name: str = "training",
         **options: Any,

@@ -42,7 +42,7 @@ if "unequal" in sys.argv:
 
 report("diverged", tg.Trainer(*make(1e30), data, loss, batch_size=8, tasks=3, steps=9).start())
 model, optimizer = make(0.01)
-options = {"batch_size": 21, "clip_norm": 1.0, "strict": True, "eval_data": data}
+options = {"batch_size": 21, "clip_norm": 1.0, "strict": True, "eval_data": data, "shard_optimizer": True}
 status = tg.Trainer(model, optimizer, data, loss, tasks=2, steps=3, **options).start()
 trainer = tg.Trainer(
     model, optimizer, data, loss, tasks=7, steps=20, seed=1, workers=1, after_step=after_step, **options

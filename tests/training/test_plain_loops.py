@@ -120,7 +120,7 @@ def test_a_process_adds_gradients_along_the_tree_of_a_collective_in_any_order(or
         sums = gradients.Gradients(training.parameters, training.layout, order)
     *earlier, last = [sums.add(task, loss(model, task)) for task in order]
     assert not any(earlier)
-    assert last.rows.numpy().ravel()[: len(right)].tobytes() == right.numpy().tobytes()
+    assert torch.cat([last.rows.ravel(), last.whole]).numpy()[: len(right)].tobytes() == right.numpy().tobytes()
 
 
 def test_the_contrastive_graph_has_the_weights_of_a_loop_over_whole_batches():

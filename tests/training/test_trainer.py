@@ -88,6 +88,7 @@ def trained(model, optimizer, schedule, data, **options):
         return loss_of(model, images)
 
     options = {"batch_size": BATCH, "tasks": TASKS, "steps": STEPS, "clip_norm": 0.9, "progress": "off"} | options
+    options.setdefault("shard_optimizer", True)
     trainer = tg.Trainer(model, optimizer, data, loss, schedule=schedule, strict=True, **options)
     assert trainer.start() == 0
     return model, seeds
@@ -248,9 +249,11 @@ def test_ranks_with_different_data_or_another_loss_are_told(mpirun, tmp_path):
         assert f"NOT PROTECTED: {subject} is different between the ranks" in done.stderr
 
 
+@pytest.mark.parametrize("shards", [True, False])
 @pytest.mark.parametrize("task", [0, 1])
-def test_the_replay_of_a_task_has_its_bits_although_the_job_ran_others_beside_it(tmp_path, task):
+def test_the_replay_of_a_task_has_its_bits_although_the_job_ran_others_beside_it(tmp_path, task, shards):
     def trainer(**options):
+        options["shard_optimizer"] = shards
         model, optimizer, _, data = prepared(torch.optim.AdamW)
         return tg.Trainer(
             model, optimizer, data, loss_of, batch_size=BATCH, tasks=TASKS, steps=4, clip_norm=1, **options

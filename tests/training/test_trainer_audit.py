@@ -172,7 +172,7 @@ def test_an_embedding_that_renormalizes_its_rows_is_named():
 
 @pytest.mark.parametrize("use", [lambda one: one.state.clear(), lambda one: setattr(one, "state", {})])
 def test_the_state_of_a_divided_optimizer_is_refused_instead_of_looking_empty(use):
-    model = nn.Linear(3, 3)
+    model = nn.Linear(3, 100_000)  # large enough to be divided by default
     optimizer = torch.optim.Adam(model.parameters())
     with pytest.raises(tg.UsageError, match="shard_optimizer=False"):
         tg.Trainer(

@@ -53,6 +53,7 @@ class Script:
         options = (
             {"batch_size": 12, "tasks": 3, "schedule": self.schedule, "steps": self.steps} | self.options | options
         )
+        options.setdefault("shard_optimizer", True)
         trainer = tg.Trainer(
             self.model, self.optimizer, DATA, loss, after_step=after_step, checkpoint=folder, **options
         )
