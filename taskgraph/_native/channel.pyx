@@ -269,19 +269,21 @@ cdef class OutboundChannel:
             # The error is stored so that `fire` can raise it again. If user code caught it, the job would carry on with
             # the first value, although the program meant to send another one.
             epoch.mistake = self.put_error(
-                f"was put a second value in epoch {epoch.number}: a channel carries one value per epoch"
+                f"was given a second value in epoch {epoch.number}: a channel carries one value per epoch"
             )
             raise epoch.mistake
         if len(observers) and self in observers:
             observers[self](value)
         if type(value) is not ndarray:
             if isinstance(value, memoryview):
-                raise self.put_error("was put a memoryview, which cannot be sent with its type: "
-                                     "put numpy.asarray(view), or bytes(view)")
+                raise self.put_error(
+                    "was given a memoryview, which cannot be sent with its type: put numpy.asarray(view), or "
+                    "bytes(view)"
+                )
             try:
                 self.send(value, copy)
             except CannotPickle as error:
-                raise self.put_error(f"was put a value that cannot be pickled: {error}") from error.__cause__
+                raise self.put_error(f"was given a value that cannot be pickled: {error}") from error.__cause__
         elif copy and is_temporary(<ndarray>value, temporary_refcount) and self.may_keep(<ndarray>value):
             # Nothing else refers to this array, so it can be sent without a copy. The exception is `put(*arguments)`,
             # where the only reference belongs to a tuple that the caller keeps. The array is therefore made read-only
@@ -344,7 +346,7 @@ cpdef object own_copy(object value, object codec, ndarray spare=None):
 cdef object misplaced(str call, id, Processor processor, EpochRunner epoch):
     """Return the error for a `get` or `put` that is called at the wrong place."""
     if processor is None or not epoch.is_connected(processor):
-        why = f", which no processor of epoch {epoch.number} has: compose it first"
+        why = f", which no processor of epoch {epoch.number} uses: compose it first"
     elif epoch.running is None:
         why = " outside compute: channels carry values only while a processor computes"
     else:
@@ -364,7 +366,7 @@ cdef object composed_twice(id, Processor earlier, Processor later, int64_t epoch
 
 
 cdef object forked():
-    return UsageError("a process that was forked in compute is not a rank: end it in compute, with os._exit")
+    return UsageError("a process that was forked in compute must not return from it: end the child with os._exit")
 
 
 cdef uint64_t scrambled(uint64_t word) noexcept:
@@ -834,8 +836,8 @@ cdef class EpochRunner:
             if outbound.last_put != self.number:
                 name = getattr(processor.compute, "__name__", "its function")
                 raise GraphError(
-                    f"processor {processor.index} of task {processor.task} returned without a value in its out channel "
-                    f"{outbound.id}: put one value per epoch into every out channel of {name}",
+                    f"processor {processor.index} of task {processor.task} returned without putting a value into its "
+                    f"out channel {outbound.id}: put one value per epoch into every out channel of {name}",
                     task=processor.task, epoch=self.number, channel=outbound.id,
                 )
 

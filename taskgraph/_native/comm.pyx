@@ -134,7 +134,7 @@ cdef class NativeComm:
 
     cdef int check_freed(self) except -1:
         if self._is_freed:
-            raise UsageError("this communicator was used after its Free: call Free when it is no longer needed")
+            raise UsageError("this communicator was used after Free: call Free only when it is no longer needed")
         return 0
 
     def _task(self, rank, str argument):

@@ -89,7 +89,7 @@ def decode(bytes header not None):
     cdef const Fields* fields = intact(PyBytes_AS_STRING(header), len(header))
     cdef const Run* run
     if fields == NULL:
-        raise ValueError(f"{len(header)} bytes that are no header of a snapshot")
+        raise ValueError(f"{len(header)} bytes are not a valid snapshot header")
     run = runs_of(fields)
     lengths = struct.unpack_from(f"<{fields.parts}Q", header, sizeof(Fields))
     base = (int(fields.base_boundary), int(fields.base_generation), int(fields.base_checksum))

@@ -99,7 +99,7 @@ def frame_of(generator):
     if state > FRAME_EXECUTING:
         return None
     if state == FRAME_EXECUTING:
-        raise ValueError("it runs")
+        raise ValueError("it is running")
     position = next_in(frame) - start_of(<PyObject*>generator.gi_code), return_offset_in(frame), state
     values = values_in(frame)
     missing = [at for at in range(size_of(frame)) if value_at(frame, at) == NULL]
@@ -111,7 +111,7 @@ cdef list values_in(Frame* frame):
     cdef int at
     for at in range(size_of(frame)):
         if is_number_at(frame, at):
-            raise ValueError("its frame holds a number of the interpreter")
+            raise ValueError("its frame holds an internal value of the interpreter")
     return [None if value_at(frame, at) == NULL else <object>value_at(frame, at) for at in range(size_of(frame))]
 
 
@@ -127,7 +127,7 @@ def set_frame(generator, found):
         generator.close()
         return
     if state_in(pointer) >= FRAME_EXECUTING:
-        raise ValueError("the generator runs or has ended")
+        raise ValueError("the generator is running or has ended")
     (offset, return_offset, state), missing, values, error = found
     _old = values_in(frame)     # they may end only when the frame is complete
     for at in range(size_of(frame)):

@@ -337,8 +337,10 @@ cdef class Mailbox:
         lowest_free = ~used & (used + 1)
         context = (lowest_free.bit_length() - 1) * <int>CONTEXTS
         if context + <int>CONTEXTS > <int>CONTEXT_MASK:
-            raise UsageError(f"a task cannot have more than {context // <int>CONTEXTS} communicators: call Free of "
-                             "those that it no longer needs")
+            raise UsageError(
+                f"a task cannot have more than {context // <int>CONTEXTS} communicators: call Free on those that it "
+                "no longer needs"
+            )
         self.communicators |= lowest_free
         return context
 

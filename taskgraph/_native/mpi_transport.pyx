@@ -784,7 +784,7 @@ cdef class MpiTransport(MpiSender):
                     nbytes = min(nbytes, lead_bytes(header) + header.nbytes)
                 check(header, nbytes)
                 if not header.flags & INLINE or header.kind not in (ARRAY, OBJECT):
-                    raise ValueError("a batch holds something else than a short value")
+                    raise ValueError("a batch holds something other than a short value")
                 memory = self.make_memory(header, <char*>header)
             except Exception as error:
                 raise TaskgraphError(f"a message of rank {peer} cannot be read: {error}") from error

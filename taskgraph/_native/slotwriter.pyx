@@ -176,7 +176,7 @@ cdef class SlotWriter:
         cdef Fields head
         cdef list runs, frames
         if self.base == NULL:
-            raise ValueError(f"task {self.task} has no snapshot that is a change of another")
+            raise ValueError(f"task {self.task} has no incremental snapshot")
         blocks = <Blocks>own.blocks
         runs = blocks.changes()
         head.task, head.boundary, head.generation, head.note = self.task, own.boundary, self.generation, own.note

@@ -226,7 +226,7 @@ cdef class TreeCollective(Collective):
         except Mismatch as mismatch:
             raise GraphError(
                 f"{self.id} cannot combine {mismatch.args[0]} from {self.sources_of(left)} with {mismatch.args[1]} "
-                f"from {self.sources_of(right)}: {mismatch.args[2]}, or give op= a function",
+                f"from {self.sources_of(right)}: {mismatch.args[2]}, or pass a function as op=",
                 task=self.id.sources[right.start], epoch=self.runner.number,
             ) from None
         except Exception as error:
@@ -287,8 +287,11 @@ cdef class TreeCollective(Collective):
 
     cdef int warn_of_booleans(self) except -1:
         self.combiner.has_added_booleans = False
-        self.warn("booleans", f"{self.id} adds NumPy booleans, so the result is True if any is, and not their "
-                  "number. To count them, put int(flag) or mask.astype(int); to ask for any, use op='max'")
+        self.warn(
+            "booleans",
+            f"{self.id} adds NumPy booleans, so the result is True if any of them is true, rather than a count. To "
+            "count them, put int(flag) or mask.astype(int); for a logical or, use op='max'"
+        )
         return 0
 
     # ---- long values ----

@@ -71,8 +71,8 @@ def next_look(epochs: int, running_s: float, cost_s: float) -> int:
 
 def _drawn(sources: Sequence[str]) -> LossCause:
     remedy = (
-        "After a failure the task would have other values. Draw from np.random.default_rng(framework.task_id), or for "
-        "the global generators give the Job random_streams=True"
+        "After a failure the task would have different values. Draw from np.random.default_rng(framework.task_id), or "
+        "pass random_streams=True to the Job to use the global generators"
     )
     return LossCause(f"different each time that init runs, because init draws from {' and '.join(sources)}", remedy)
 
@@ -398,7 +398,7 @@ class GraphAudit:
         for name in self._generators.drawn_from():
             generator = self._generators.of_program.get(name)
             if generator is None:
-                remedy = "Give the Job random_streams=True, or draw from ctx.rng"
+                remedy = "Pass random_streams=True to the Job, or draw from ctx.rng"
             elif any(carried.digests.is_protected(generator) for carried in self._tasks.values()):
                 continue
             else:

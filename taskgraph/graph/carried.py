@@ -59,7 +59,7 @@ class Doubt(NamedTuple):
         return (
             f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? Its code does not "
             "show whether an epoch overwrites it before any read. Run the program with TASKGRAPH_REHEARSE=1 in one "
-            f"process: if the result changes, protect it, and else write tg.scratch(self.{self.name})"
+            f"process: if the result changes, protect it; otherwise write tg.scratch(self.{self.name})"
         )
 
 
@@ -304,10 +304,10 @@ class CarriedValues:
         subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
         different, cause = self._differences.get(name, (set(), CARRIED))
         if self.digests.paths_of_files(name) & (self._changed_paths(name) | different):
-            why = "a file that epochs write to: a failure would repeat some of that, or reopen the file"
+            why = "a file that epochs write to: a failure would repeat some of the writes, or reopen the file"
             remedy = (
-                "Write by ctx.on_commit(function, *arguments), and open the file within that function. If its content "
-                f"does not matter, write tg.scratch(self.{name})"
+                "Write with ctx.on_commit(function, *arguments), and open the file within that function. If its "
+                f"content does not matter, write tg.scratch(self.{name})"
             )
             return Gap(subject, why, remedy)
         if cause is not CARRIED and are_internal(self._changed_paths(name)):
@@ -330,7 +330,7 @@ class _Unusable:
     """Takes the place of a value. Whatever is done with it fails, or has another result."""
 
     def __bool__(self) -> bool:
-        raise TypeError("this is no value")
+        raise TypeError("this placeholder has no value")
 
 
 def _names_in(functions: Iterable[object], cls: type) -> set[str]:

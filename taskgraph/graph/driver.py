@@ -69,8 +69,13 @@ class DriverVariables:
 
 def changed_by_init(names: Iterable[str], purpose: str) -> Gap:
     """Return the finding that an additional call of `init` has changed some variables."""
-    why = f"changed by init, which taskgraph has called a second time {purpose}"
-    return Gap(listed(names), why, "A takeover calls init again too. If the result depends on it, change a copy")
+    why = f"changed by init, which taskgraph called a second time {purpose}"
+    return Gap(
+        listed(names),
+        why,
+        "init also runs again when another rank takes over the task. If the result depends on this value, change a "
+        "copy",
+    )
 
 
 def _lists_files(value: Any, directories: Iterable[str]) -> bool:

@@ -44,8 +44,8 @@ class FirstEpochCheck:
         for name, generator in self._generators.items():
             if vars(self._task).get(name) is generator and self._has_changed(name):
                 raise UsageError(
-                    f"task {self._id} draws from self.{name}, which init has made: after a failure it would give "
-                    "the same numbers again. Draw from ctx.rng, or protect the generator"
+                    f"task {self._id} draws from self.{name}, which init created: after a failure it would produce the "
+                    "same numbers again. Draw from ctx.rng, or protect the generator"
                 )
         for method in sorted(self._calls.methods):
             for name, _ in self._epochs_set(method):
@@ -63,12 +63,13 @@ class FirstEpochCheck:
         for name, value in self._epochs_set(method):
             if isinstance(value, Context):
                 raise UsageError(
-                    f"{reads}.{name}, a context, which only epochs have: a rank that takes the task over may have run "
-                    "none. Call a function directly, not by on_commit, and set in init what else is needed"
+                    f"{reads}.{name}, a context, which exists only during an epoch: a rank that takes over the task "
+                    "may not have run one. Call functions directly instead of through on_commit, and set any other "
+                    "values in init"
                 )
-            why = "which is None after init" if name in self._had else "which epochs set and init does not"
+            why = "which is None after init" if name in self._had else "which is set during epochs but not in init"
             raise UsageError(
-                f"{reads}.{name}, {why}: a rank that takes the task over may have run no epoch. {_protect(name)}"
+                f"{reads}.{name}, {why}: a rank that takes over the task may not have run any epoch. {_protect(name)}"
             )
         for name in sorted(self._after_init.keys() & _read_by(self._task, method)):
             if isinstance(vars(self._task).get(name), _RESULTS) and self._has_changed(name):

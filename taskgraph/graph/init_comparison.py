@@ -150,7 +150,8 @@ def _cause(changed_files: Collection[str]) -> LossCause:
         remedy = "The result would mix old and new data. Keep the files unchanged during the job, or protect the value"
         return LossCause(f"{why}, and {listed(changed_files)} changed in between", remedy)
     remedy = (
-        "After a failure the task would have other values. Let init depend on framework.task_id, and not on the clock, "
-        "the process, the order of a set, an np.empty of the driver or data that changes; or protect the value"
+        "After a failure the task would have different values. Make init depend on framework.task_id, and not on the "
+        "clock, the process, the order of a set, an np.empty array from the driver or data that changes; or protect "
+        "the value"
     )
     return LossCause(why, remedy)

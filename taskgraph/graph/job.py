@@ -194,7 +194,7 @@ class Job(BaseJob):
             Called as ``neighbors(task_id, num_tasks, epoch)`` in every epoch; returns task ids.
         """
         if not isinstance(name, str) or not name:
-            raise UsageError(f"linkage name={name!r} is not a name: give a non-empty str")
+            raise UsageError(f"linkage name={name!r} must be a non-empty str")
         if name in self._linkages:
             raise UsageError(f"linkage {name!r} was added twice")
         if not callable(neighbors):
@@ -210,7 +210,7 @@ class Job(BaseJob):
             The topology does not fit the number of tasks, or a name is already in use.
         """
         if isinstance(topology, type) or not callable(getattr(topology, "linkages", None)):
-            raise UsageError(f"topology={topology!r} is not a topology: give an object like taskgraph.topology.Ring()")
+            raise UsageError(f"topology={topology!r} is not a topology: pass an object like taskgraph.topology.Ring()")
         for name, linkage in topology.linkages(self.config.num_tasks).items():
             self.add_linkage(name, linkage)
 

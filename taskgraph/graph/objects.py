@@ -147,7 +147,10 @@ class ObjectState(LoopState):
         pass
 
     def _why_different(self, path: str) -> str:
-        return "init must do the same on each process. If it does, say how to save this object by tg.register"
+        return (
+            "init must build the same object in every process. If it does, use tg.register to define how this object "
+            "is saved"
+        )
 
 
 class ProtectedObjects(SavedObjects):

@@ -27,7 +27,7 @@ class Placing:
 
     def __init__(self, num_tasks: int, weights: Weights | None, place: Place | None) -> None:
         if place is not None and not callable(place):
-            raise UsageError(f"place={place!r} is not callable: give a function of the task id and the number of ranks")
+            raise UsageError(f"place={place!r} is not callable: pass a function of the task id and the number of ranks")
         self._place = place
         self._weights = [1.0] * num_tasks if weights is None else _numbers(weights, num_tasks)
 
@@ -49,10 +49,10 @@ def _numbers(weights: Weights, num_tasks: int) -> list[float]:
     else:
         given = list(weights)
     if len(given) != num_tasks:
-        raise UsageError(f"weights has {len(given)} numbers for num_tasks={num_tasks}: give one for each task")
+        raise UsageError(f"weights has {len(given)} numbers for num_tasks={num_tasks}: pass one for each task")
     numbers = [_weight(weight, task) for task, weight in enumerate(given)]
     if not (heaviest := max(numbers)):
-        raise UsageError("all weights are 0: give some task a weight above 0, or leave weights out")
+        raise UsageError("all weights are 0: at least one must be positive")
     return [number / heaviest for number in numbers]
 
 
@@ -62,7 +62,7 @@ def _weight(weight: SupportsFloat, task: TaskId) -> float:
     except (TypeError, ValueError, OverflowError):
         number = math.nan
     if not 0 <= number < math.inf:
-        raise UsageError(f"the weight of task {task} is {weight!r:.80}: give a finite number of at least 0")
+        raise UsageError(f"the weight of task {task} is {weight!r:.80}: it must be a finite number of at least 0")
     return number
 
 
@@ -72,5 +72,7 @@ def _rank(answer: Rank, task: TaskId, workers: int) -> Rank:
     except TypeError:
         rank = -1
     if not 0 <= rank < workers:
-        raise UsageError(f"place({task}, {workers}) has returned {answer!r:.80}: return a rank from 0 to {workers - 1}")
+        raise UsageError(
+            f"place({task}, {workers}) returned {answer!r:.80}: it must return a rank from 0 to {workers - 1}"
+        )
     return rank

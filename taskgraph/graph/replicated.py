@@ -66,7 +66,7 @@ class ReplicatedObject(ReplicatedState):
         self.value = call_apart((config.seed, replicated.name), build)
         if atoms := [part for part in self._roots() if isinstance(part, (*ATOMS, np.generic))]:
             raise UsageError(
-                f"replicated({replicated.name!r}): build has returned {atoms[0]!r:.60}, which no update could change: "
+                f"replicated({replicated.name!r}): build returned {atoms[0]!r:.60}, which no update could change: "
                 "return an array, or a dict that holds it"
             )
         with self._explained():
@@ -125,8 +125,8 @@ class ReplicatedObject(ReplicatedState):
         if result is not None and result is not self.value:
             if type(result) is not type(self.value):
                 raise UsageError(
-                    f"the update of {self.id.name!r} has returned a {type(result).__name__}: return None after a "
-                    f"change in place, or the {type(self.value).__name__} that replaces the object"
+                    f"the update of {self.id.name!r} returned a {type(result).__name__}: return None after a change in "
+                    f"place, or the {type(self.value).__name__} that replaces the object"
                 )
             self._replace(result)
         if self._expected is not None:

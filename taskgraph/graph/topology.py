@@ -135,11 +135,11 @@ class Grid:
 
     def __init__(self, shape: Sequence[int], periodic: bool | Sequence[bool] = False) -> None:
         if not isinstance(shape, Sequence) or not shape:
-            raise UsageError(f"shape={shape!r} is not a sequence of at least one number: write Grid((4, 2))")
+            raise UsageError(f"shape={shape!r} must be a non-empty sequence of integers, as in Grid((4, 2))")
         self.shape = tuple(_integer(f"shape[{axis}]", extent, at_least=1) for axis, extent in enumerate(shape))
         per_axis = tuple(periodic) if isinstance(periodic, Sequence) else (periodic,) * len(self.shape)
         if len(per_axis) != len(self.shape) or not all(isinstance(joined, bool | np.bool_) for joined in per_axis):
-            raise UsageError(f"periodic={periodic!r} is neither one bool nor one for each axis of shape={self.shape}")
+            raise UsageError(f"periodic={periodic!r} must be a bool, or one bool for each axis of shape={self.shape}")
         self.periodic = tuple(map(bool, per_axis))
 
     def __repr__(self) -> str:
@@ -194,7 +194,7 @@ class Adjacency:
             self._size, pairs = _square(edges.shape), np.argwhere(edges)
         else:
             raise UsageError(
-                f"edges={type(edges).__name__} is neither a scipy.sparse matrix nor a NumPy array nor a NetworkX graph"
+                f"edges={type(edges).__name__} must be a scipy.sparse matrix, a NumPy array or a NetworkX graph"
             )
         self._pairs = np.unique(pairs.astype(np.int64).reshape(-1, 2), axis=0)
 

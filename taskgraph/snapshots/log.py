@@ -73,7 +73,7 @@ class RankLog(RankLogBase):
             task.rank = self
         if self.file is None:
             if any(self._tasks):
-                self._warn_once("the job continues without the option log, so its log file will stay incomplete")
+                self._warn_once("the job continues without the log= option, so its log file will stay incomplete")
         elif not self._is_open:
             _prepare(self.file)
             self._is_open = True
@@ -242,7 +242,7 @@ def _prepare(file: CsvLog) -> None:
             f"log='{file.path}' would replace a file that is not a log ({error}): choose another name"
         ) from None
     except OSError as error:
-        raise UsageError(f"log='{file.path}' cannot be written ({error.strerror}): choose another place") from None
+        raise UsageError(f"log='{file.path}' cannot be written ({error.strerror}): choose another location") from None
 
 
 @lru_cache(maxsize=4096)

@@ -223,8 +223,8 @@ class ProtectedNames:
         if name is None:
             return (
                 f"task {self._id} has no self.{attribute} on this rank, which has run it only since epoch {since}: "
-                "attributes that exit, committed and compute read must be protected, set by init, or set in the same "
-                "epoch"
+                "attributes that are read in exit, committed or compute must be protected, set by init, or set in the "
+                "same epoch"
             )
         return (
             f"task {self._id} reads {name}, which was {self._described(name)} when init returned and was then assigned "
@@ -291,8 +291,8 @@ class ProtectedNames:
         holder = next(paths, None)
         name = "self" + "".join(map(str, holder or (Step(False, state),)))
         return UsageError(
-            f"task {self._id} has not kept the array that protect({state!r}) returned, the only one that is protected: "
-            f"write {name} = framework.protect({state!r}, {name if holder else '...'})"
+            f"task {self._id} did not keep the array that protect({state!r}) returned, and only that array is "
+            f"protected: write {name} = framework.protect({state!r}, {name if holder else '...'})"
         )
 
 

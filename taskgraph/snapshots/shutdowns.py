@@ -57,8 +57,8 @@ class Shutdowns:
             raise UsageError(f"shutdown: status={status!r} is not an integer from 0 to 255")
         if self.decided != NO_END and (self.callback is None or status > self.decided):
             raise UsageError(
-                f"shutdown({status}) was called after the last epoch, when the exit status of the job is decided: "
-                "raise SystemExit(status) instead"
+                f"shutdown({status}) was called after the last epoch, when the exit status of the job is already "
+                "decided: raise SystemExit(status) instead"
             )
         self.asked = max(self.asked, status)
         if self.callback is not None and self.decided == NO_END:
@@ -66,6 +66,6 @@ class Shutdowns:
             self.late.setdefault(task, LateShutdown(boundary, status)).status = self.asked
             self._warn(
                 "late shutdown",
-                f"task {task} has called shutdown from committed or on_commit, so the last epoch of the job depends on "
+                f"task {task} called shutdown from committed or on_commit, so the last epoch of the job depends on "
                 "timing. For the same result in every run, call shutdown in a processor",
             )

@@ -258,7 +258,7 @@ def free_bytes(directory: Path) -> int:
 def no_room(directory: Path, size: int, why: str) -> UsageError:
     """Return the error for a slot of `size` bytes that does not fit."""
     return UsageError(
-        f"no room for a snapshot of protected state: it needs {size} bytes, and {directory} has "
+        f"no room for a snapshot of protected state: it needs {size} bytes, but {directory} has only "
         f"{free_bytes(directory)} left ({why}). Enlarge it (mount -o remount,size=, docker --shm-size=), protect less "
         "state, or run fewer ranks on this host"
     )

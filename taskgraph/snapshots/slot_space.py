@@ -14,8 +14,8 @@ from taskgraph.system.files import write_atomically
 from taskgraph.system.memory import available_memory
 
 _ELSE = (
-    "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or leave out what the program can make "
-    "again (tg.scratch)"
+    "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or exclude data that the program can "
+    "recompute (tg.scratch)"
 )
 
 
@@ -64,8 +64,8 @@ def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: 
     if lack := _lack(directory, sum(claims), used, memory):
         others = f", and {size(sum(claims))} with the rest of their state" * (len(claims) > 1)
         raise UsageError(
-            f"the state that all tasks share has {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
-            f"snapshots of it{others}, but {lack}"
+            f"the state that all tasks share takes {size(nbytes)}. This host needs {size(nbytes * copies)} for "
+            f"{copies} snapshots of it{others}, but {lack}"
         )
 
 
@@ -84,7 +84,7 @@ def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
 def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
     others = f", and {size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
     return UsageError(
-        f"the state of task {task} has {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
+        f"the state of task {task} takes {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
         f"snapshots of it{others}, but {lack}"
     )
 

@@ -46,7 +46,7 @@ def build_patiently(task: TaskId, build: Callable[[], _Built], is_current: Calla
         except OSError as error:
             if deadline is None:
                 deadline = time.monotonic() + RETRY_S
-                say(f"init of task {task} has failed with {type(error).__name__}: {error}; retrying for {RETRY_S:g} s")
+                say(f"init of task {task} failed with {type(error).__name__}: {error}; retrying for {RETRY_S:g} s")
             elif time.monotonic() >= deadline:
                 raise
         retry_at, pause_s = min(time.monotonic() + pause_s, deadline), 2 * pause_s

@@ -100,7 +100,7 @@ def channel_key(channel: ChannelId) -> int:
 def delayed_tag(tag: Any, delay: Any) -> Any:
     """Return what names a channel with a tag and a delay. Raise UsageError if either is not valid."""
     if isinstance(delay, bool) or not hasattr(delay, "__index__") or not 0 <= delay <= LONGEST_DELAY:
-        raise UsageError(f"delay={delay!r} is not a number of epochs: give an integer from 0 to {LONGEST_DELAY}")
+        raise UsageError(f"delay={delay!r} is not a number of epochs: pass an integer from 0 to {LONGEST_DELAY}")
     return _delayed_tag(checked_tag(tag), delay.__index__()) if delay else tag
 
 

@@ -87,7 +87,7 @@ def checked_group(call: str, among: object, num_tasks: int) -> Sequence[TaskId]:
     All tasks of a process get the same object for the same ids, which is checked only once.
     """
     if not isinstance(among, Iterable):
-        raise UsageError(f"{call}: among={among!r} is not a group: give a list or a range of task ids")
+        raise UsageError(f"{call}: among={among!r} is not a group: pass a list or a range of task ids")
     if type(among) is not range:
         among = tuple(among.tolist() if isinstance(among, np.ndarray) and among.ndim else among)
     try:
@@ -101,7 +101,7 @@ def _group_of(call: str, among: Sequence[object], num_tasks: int) -> Sequence[Ta
     tasks = [checked_task(task, num_tasks, f"{call}: among=") for task in among]
     group = sorted(set(tasks))
     if not group:
-        raise UsageError(f"{call}: among= is empty: give the ids of the tasks that take part, or leave it out")
+        raise UsageError(f"{call}: among= is empty: pass the ids of the tasks that take part, or omit it")
     if len(group) < len(tasks):
         twice = next(task for task in group if tasks.count(task) > 1)
         raise UsageError(f"{call}: among= has task {twice} twice: each task takes part once")
@@ -133,7 +133,7 @@ def end_of(channel: Any, side: Literal["ins", "outs"], task: TaskId) -> Any:
     end = channel.inbound if side == "ins" else channel.outbound
     if end is not None:
         return end
-    what = "gets the result" if side == "ins" else "gives a value"
+    what = "gets the result" if side == "ins" else "contributes a value"
     members = collective.receivers if side == "ins" else collective.sources
     if len(members) == 1:
         way_out = f"only task {members[0]} {what}: compose that processor only in this task"

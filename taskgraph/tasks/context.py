@@ -345,7 +345,7 @@ class Context:
         check_function(name, function)
         refuse_if_suspending(function)
         if not isinstance(name, str) or name not in self._replicated:
-            known = ", ".join(map(repr, self._replicated)) or "none, call framework.replicated in init"
+            known = ", ".join(map(repr, self._replicated)) or "none: call framework.replicated in init"
             raise UsageError(f"update: task {self._task} has no replicated state named {name!r:.60}; it has {known}")
         state, inputs = self._replicated[name], _several(ins)
         check_inputs(name, inputs)
@@ -476,7 +476,7 @@ class Context:
 
     def _ask(self, linkage: str) -> tuple[TaskId, ...]:
         if linkage not in self._linkages:
-            known = ", ".join(map(repr, self._linkages)) or "none, call add_topology or add_linkage before start"
+            known = ", ".join(map(repr, self._linkages)) or "none. Call add_topology or add_linkage before start"
             raise UsageError(
                 f"linkage {linkage!r} is unknown to task {self._task}, epoch {self.epoch}; known linkages: {known}"
             )
@@ -554,7 +554,7 @@ class Context:
         for channels, call, wanted in ((ins, "inbound", "destination"), (outs, "outbound", "source")):
             for channel in channels:
                 if not hasattr(channel, "id") or hasattr(channel, "get") != (call == "inbound"):
-                    raise UsageError(f"compose was given {channel!r} where a channel of ctx.{call} belongs")
+                    raise UsageError(f"compose was given {channel!r} where a channel from ctx.{call} was expected")
                 is_collective = isinstance(channel.id, CollectiveId)
                 if (channel.task if is_collective else getattr(channel.id, wanted)) != self._task:
                     raise UsageError(f"compose was given {channel!r}, a channel of another task")

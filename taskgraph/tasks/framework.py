@@ -300,7 +300,7 @@ class Framework:
         """
         self._check_name(name)
         if not isinstance(shared, bool | np.bool_):
-            raise UsageError(f"protect({name!r}) was given shared={shared!r:.60}: give True or False")
+            raise UsageError(f"protect({name!r}) was given shared={shared!r:.60}: pass True or False")
         if shared:
             self.shared.add(name)
         if array is None:
@@ -343,12 +343,14 @@ class Framework:
         self._check_name(name, "replicated")
         if not callable(build) or (hasattr(build, "state_dict") and not isinstance(build, type)):
             raise UsageError(
-                f"replicated({name!r}) was given a {type(build).__name__}: give a function that builds the object, as "
+                f"replicated({name!r}) was given a {type(build).__name__}: pass a function that builds the object, as "
                 f"in framework.replicated({name!r}, lambda: ...)"
             )
         group = range(self.num_tasks) if among is None else checked_group("replicated", among, self.num_tasks)
         if self.task_id not in group:
-            raise UsageError(f"replicated({name!r}) was called by task {self.task_id}: add it to among=")
+            raise UsageError(
+                f"replicated({name!r}) was called by task {self.task_id}, which is not in the group: add it to among="
+            )
         assert self.find_replicated is not None
         state = self.replicated_states[name] = self.find_replicated(ReplicatedId(name, group), build)
         return cast("_Object", state.value)
@@ -359,7 +361,7 @@ class Framework:
 
     def _check_name(self, name: object, call: str = "protect") -> None:
         if not isinstance(name, str) or not name:
-            raise UsageError(f"{call}: name={name!r} is not a name: give a non-empty str")
+            raise UsageError(f"{call}: name={name!r} must be a non-empty str")
         if not self._open:
             raise UsageError(
                 f"{call}({name!r}) was called after init: call it in init, so that backups have the state too"

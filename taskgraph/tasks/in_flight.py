@@ -67,7 +67,7 @@ class InFlight:
             names = " and ".join(dict.fromkeys(str(sent.channel) for sent in self))
             raise UsageError(
                 f"the values in transit in {names} cannot be saved: {type(error).__name__}: {error}; with delay=, put "
-                "values that pickle can write, and give op= a function that refers to no open file or lock"
+                "values that can be pickled, and use an op= function that refers to no open file or lock"
             ) from error
 
     def load(self, data: bytes) -> bytes:

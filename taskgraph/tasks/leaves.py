@@ -135,8 +135,8 @@ def described(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"a {name} of {len(value)} items"
     if hasattr(value, "shape"):
-        return f"{'an array' if type(value) is np.ndarray else 'a ' + name} of the shape {tuple(value.shape)}"
-    return "None" if value is None else f"a value of the type {name}"
+        return f"{'an array' if type(value) is np.ndarray else 'a ' + name} of shape {tuple(value.shape)}"
+    return "None" if value is None else f"a value of type {name}"
 
 
 def listed(labels: list[Any]) -> str:

@@ -45,7 +45,7 @@ _FUNCTIONS = frozenset({FunctionType, MethodType, BuiltinMethodType})
 _PLAIN = frozenset({type(None), bool, int, float, complex, str, bytes, np.float64, np.float32, np.int64, np.int32})
 
 _INSTEAD = (
-    "give on_commit a function or a method of the task, with strings, numbers and arrays as arguments, and let it open "
+    "pass on_commit a function or a method of the task, with strings, numbers and arrays as arguments, and let it open "
     "files and connections itself"
 )
 
@@ -118,8 +118,8 @@ class CommitCalls:
             return pickled_for(self._task, value)
         except Exception as error:
             raise UsageError(
-                f"on_commit({describe(function)}) cannot be kept until the commit: "
-                f"{type(error).__name__}: {error}; {_INSTEAD}"
+                f"on_commit({describe(function)}) cannot be saved until the commit: {type(error).__name__}: {error}; "
+                f"{_INSTEAD}"
             ) from error
 
     def _check(self, function: Callable[..., object]) -> None:

@@ -64,8 +64,8 @@ class AmbiguousContext:
         if name.startswith("_"):
             raise AttributeError(name)
         raise UsageError(
-            f"self.ctx.{name} is ambiguous, because the task builder has returned the same object for several tasks: "
-            "let it create a new task in each call"
+            f"self.ctx.{name} is ambiguous, because the task builder returned the same object for several tasks: it "
+            "must create a new task in each call"
         )
 
 

@@ -55,8 +55,8 @@ def compute_of(processor: Compute | HasCompute) -> Compute:
     compute = getattr(processor, "compute", processor)
     if not callable(compute):
         raise UsageError(
-            f"processor={processor!r} is neither callable nor has a compute method: "
-            "compose a function of (ins, outs), or an object with compute(ins, outs)"
+            f"processor={processor!r} must be callable or have a compute method: compose a function of (ins, outs), or "
+            "an object with compute(ins, outs)"
         )
     refuse_if_suspending(compute)
     return compute

@@ -50,7 +50,7 @@ def check_inputs(name: str, inputs: Iterable[object]) -> None:
         pattern = collective.pattern if isinstance(collective, CollectiveId) else None
         if pattern is None or pattern.gets != "group" or pattern.divides or pattern.runs_as != "tree":
             raise UsageError(
-                f"the update of {name!r} was given {collective}, whose value may differ between tasks: give it the "
+                f"the update of {name!r} was given {collective}, whose value may differ between tasks: pass only the "
                 "results of allreduce, allgather or broadcast"
             )
 
@@ -70,7 +70,7 @@ def check_function(name: str, function: Any) -> None:
         if getattr(type(value), "_belongs_to_one_task", False):
             raise UsageError(
                 f"the update of {name!r} refers to a task or its context, but runs once for all tasks of a process: "
-                "give a plain function or a static method, and pass constants with functools.partial"
+                "use a plain function or a static method, and pass constants with functools.partial"
             )
 
 

@@ -518,7 +518,7 @@ def test_a_file_that_epochs_write_to_is_named_with_on_commit(tmp_path, caplog, m
     with open(tmp_path / "log", mode) as log:
         line = b"loss\n" if "b" in mode else "loss\n"
         assert job_with(lambda: log, lambda task: task.x.write(line)).start() == 0
-    assert re.search(r"NOT PROTECTED: self.x of task 0 is a file .*\s+Write by ctx.on_commit", caplog.text)
+    assert re.search(r"NOT PROTECTED: self.x of task 0 is a file .*\s+Write with ctx.on_commit", caplog.text)
 
 
 def test_a_file_that_is_scratch_or_not_written_is_not_named(tmp_path, findings):

@@ -77,7 +77,10 @@ def test_a_death_within_or_after_a_move_is_survived(mpirun, fault):
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("env", "options", "remedy"),
-    [({}, (), "give the Job balance=True"), (BALANCE, ("careless=1",), "no task moves while the job is NOT PROTECTED")],
+    [
+        ({}, (), "pass balance=True to the Job"),
+        (BALANCE, ("careless=1",), "no task moves while the job is NOT PROTECTED"),
+    ],
 )
 def test_an_imbalance_that_stays_is_named_once(mpirun, env, options, remedy):
     done = mpirun.run(PROGRAM, ranks=2, args=[30, MS, *options], env=env | {"TASKGRAPH_PROGRESS": "auto"})
@@ -133,8 +136,8 @@ def test_with_dedicated_backups_the_function_gets_only_the_ranks_that_work():
         ({"weights": {0: 5, 1: 1, 2: 1}}, "is neither a sequence of numbers nor a function"),
         ({"weights": 3}, "is neither a sequence of numbers nor a function"),
         ({"place": [0, 1, 0]}, "is not callable"),
-        ({"place": lambda task, ranks: task}, r"place\(2, 2\) has returned 2: return a rank from 0 to 1"),
-        ({"place": lambda task, ranks: 0.0}, "has returned 0.0"),
+        ({"place": lambda task, ranks: task}, r"place\(2, 2\) returned 2: it must return a rank from 0 to 1"),
+        ({"place": lambda task, ranks: 0.0}, "returned 0.0"),
     ],
 )
 def test_a_mistake_is_named(options, message):

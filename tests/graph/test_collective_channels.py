@@ -205,7 +205,7 @@ def waits_first(ctx, epoch):
         (summing(op="max"), r"it has allreduce 'x' \(max, tasks 0 to 2\)"),
         (summing(among=[1, 2]), r"it has allreduce 'x' \(sum, tasks 1 to 2\)"),
         (waits_first, "in a cycle: .* by allreduce 'x'"),
-        (summing([1]), "cannot combine a value of the type int from tasks 0 to 1 with a list of 1 items from task 2"),
+        (summing([1]), "cannot combine a value of type int from tasks 0 to 1 with a list of 1 items from task 2"),
     ],
 )
 def test_a_wrong_graph_is_explained(ranks, third, message):
@@ -214,7 +214,7 @@ def test_a_wrong_graph_is_explained(ranks, third, message):
 
 
 def test_arrays_of_other_shapes_are_not_broadcast():
-    with pytest.raises(tg.GraphError, match=r"\(3, 1\) from task 0 with an array of the shape \(3,\) from task 1"):
+    with pytest.raises(tg.GraphError, match=r"\(3, 1\) from task 0 with an array of shape \(3,\) from task 1"):
         run(summing(np.ones((3, 1))), summing(np.ones(3)))
 
 
@@ -226,7 +226,7 @@ def test_arrays_of_other_shapes_are_not_broadcast():
         (summing(among=2), "among=2 is not a group"),
         (summing(among=[0, 0]), "has task 0 twice"),
         (summing(among=[0, 5]), "task 5 is out of range"),
-        (summing(among=[1]), "task 0 composed .* among its outs, but only task 1 gives a value"),
+        (summing(among=[1]), "task 0 composed .* among its outs, but only task 1 contributes a value"),
         (lambda ctx, epoch: ctx.compose(print, ctx.reduce("x", root=1)), "only task 1 gets the result"),
         (summing(among=[[0]]), r"\[0\] is not a task id"),
         (lambda ctx, epoch: ctx.broadcast(["x"]), "a channel's tag is"),

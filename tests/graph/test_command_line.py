@@ -35,7 +35,7 @@ def test_another_command_line_is_warned_of(start, caplog):
 
 def test_a_strict_job_refuses_another_command_line_and_keeps_the_checkpoint(start):
     start("--rate 100", 2)
-    with pytest.raises(tg.UsageError, match="strict, and does not resume: the command line is '--rate 1'"):
+    with pytest.raises(tg.UsageError, match="strict, so it will not resume: the command line is '--rate 1'"):
         start("--rate 1", 4, strict=1)
     assert start("--rate 100", 4, strict=1) == [2, 3]
 

@@ -106,7 +106,7 @@ def test_a_job_without_a_builder_says_what_to_call():
 
 @pytest.mark.parametrize("builder", [None, 5, "Task"])
 def test_what_cannot_build_is_no_builder(builder):
-    with pytest.raises(tg.UsageError, match="is neither callable nor has a build method"):
+    with pytest.raises(tg.UsageError, match="must be callable or have a build method"):
         tg.Job("job", num_tasks=1).set_task_builder(builder)
 
 
@@ -126,8 +126,8 @@ def test_a_class_that_takes_no_task_id_is_refused_with_the_line_to_write():
         ({"num_tasks": 2.0}, r"num_tasks=2.0 is not an integer"),
         ({"num_tasks": True}, r"num_tasks=True is not an integer"),
         ({"name": "no name"}, r"name='no name' is not a valid name"),
-        ({"name": None}, r"name=None: every job needs one"),
-        ({"num_tasks": None}, r"num_tasks=None: every job needs one"),
+        ({"name": None}, r"name=None is not allowed: every job needs a value for it"),
+        ({"num_tasks": None}, r"num_tasks=None is not allowed: every job needs a value for it"),
         ({"etcd": 5}, r"etcd=5 is not 'host:port"),
         ({"name": ""}, r"name='' is not a valid name"),
         ({"name": "../etc"}, r"name='../etc' is not a valid name"),
@@ -159,13 +159,13 @@ def test_a_misspelt_variable_is_refused(monkeypatch):
 
 @pytest.mark.parametrize("name", ["", None, 5])
 def test_a_linkage_has_a_name(name):
-    with pytest.raises(tg.UsageError, match="is not a name: give a non-empty str"):
+    with pytest.raises(tg.UsageError, match="must be a non-empty str"):
         tg.Job("job", num_tasks=1).add_linkage(name, lambda task, num, epoch: ())
 
 
 @pytest.mark.parametrize("topology", [tg.topology.Ring, 3, None])
 def test_what_has_no_linkages_is_no_topology(topology):
-    with pytest.raises(tg.UsageError, match="is not a topology: give an object"):
+    with pytest.raises(tg.UsageError, match="is not a topology: pass an object"):
         tg.Job("x", 1).add_topology(topology)
 
 
@@ -204,7 +204,7 @@ def test_any_integer_is_a_number_of_ranks():
 @pytest.mark.parametrize(("ranks", "backups", "has"), [(2, 2, "only 1"), (1, 2, "none")])
 def test_too_few_ranks_for_the_backups_are_a_warning_that_says_how_many_there_are(caplog, ranks, backups, has):
     lay_out(job_of(idle, backups=backups).config, Site(0, "r", ("a", "b")[:ranks], ("m",) * ranks))
-    assert f"there are too few ranks for backups={backups}: some task has {has}" in caplog.text
+    assert f"there are too few ranks for backups={backups}: at least one task has {has}" in caplog.text
 
 
 def test_in_one_process_nobody_expects_backups(caplog):
@@ -223,7 +223,8 @@ class Builder:
 
 
 @pytest.mark.parametrize(
-    ("cls", "advice"), [(PassesArgumentsOn, r"lambda task_id: PassesArgumentsOn\("), (Builder, "give an object of it")]
+    ("cls", "advice"),
+    [(PassesArgumentsOn, r"lambda task_id: PassesArgumentsOn\("), (Builder, "pass an instance, such as")],
 )
 def test_a_class_that_is_no_task_builder_is_refused_with_what_to_write(cls, advice):
     job = tg.Job("classes", num_tasks=1, epochs=1)

@@ -162,5 +162,5 @@ def test_each_task_owns_a_long_result(kind):
 
 
 def test_long_arrays_of_other_shapes_are_named():
-    with pytest.raises(tg.GraphError, match=r"\(40000,\) from tasks 0 to 1 with an array of the shape \(40001,\)"):
+    with pytest.raises(tg.GraphError, match=r"\(40000,\) from tasks 0 to 1 with an array of shape \(40001,\)"):
         collected("allreduce", [[noise(0), noise(1), noise(2, LONG + 1)]], place=[0, 1, 2])

@@ -131,7 +131,7 @@ def test_a_lookahead_would_pay_if_even_the_rank_that_waits_least_does_so_in_two_
 @pytest.mark.soak
 def test_a_job_whose_ranks_are_late_in_turns_is_told_of_the_option_once(mpirun, tmp_path):
     done = ahead(mpirun, tmp_path, "turns")
-    assert done.stderr.count("give the Job lookahead=") == 1, done
+    assert done.stderr.count("pass lookahead=") == 1, done
 
 
 def test_slow_epochs_shorten_the_lookahead_to_keep_max_lost_s(mpirun, tmp_path):

@@ -98,7 +98,7 @@ def test_a_second_init_that_changes_the_data_of_the_driver_is_a_finding():
         task.x /= 255
         task.w = framework.protect("w", np.random.random(3))
 
-    with pytest.raises(tg.UsageError, match="TABLE is changed by init, which taskgraph has called a second time"):
+    with pytest.raises(tg.UsageError, match="TABLE is changed by init, which taskgraph called a second time"):
         start(init, lambda task, epoch: None)
 
 

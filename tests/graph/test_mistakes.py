@@ -20,7 +20,7 @@ NAMED = {
     "raises": r"rank 1, task 1, epoch 3: ValueError: a mistake of mine",
     "all raise": r"rank \d, task \d, epoch 3: ValueError: a mistake of all",
     "leaves": r"rank 1, task 1, epoch 3: the program called sys.exit\(7\)",
-    "no put": r"rank 1, task 1, epoch 3, channel 1 -> 2 'x': .*returned without a value",
+    "no put": r"rank 1, task 1, epoch 3, channel 1 -> 2 'x': .*returned without putting a value",
     "second put": r"rank 1, task 1, epoch 3, channel 1 -> 2 'x': .*second value",
     "second put, caught": r"rank 1, task 1, epoch 3, channel 1 -> 2 'x': .*second value",
     "late get": r"rank 1, task 1, epoch 3, channel 0 -> 1 'x': get on channel 0 -> 1 'x' outside compute",
@@ -45,7 +45,7 @@ def ended(mistake: str) -> spmd.Completed:
 
 
 def lines_of_ours(stderr: str) -> list[str]:
-    warnings = "taskgraph: this job ends when one of its ranks dies", "taskgraph: a step of the start failed"
+    warnings = "taskgraph: this job ends when one of its ranks dies", "taskgraph: a startup step failed"
     return [line for line in stderr.splitlines() if line.startswith("taskgraph: ") and not line.startswith(warnings)]
 
 
@@ -122,7 +122,7 @@ def test_a_process_that_user_code_has_forked_is_no_rank(mpirun):
     assert done.stdout.count("the child is over: 7") == 1
     assert done.stdout.count("the child is over: 1") == 3
     assert "ValueError: of the child" in done.stderr
-    assert done.stderr.count("a process that was forked in compute is not a rank") == 2
+    assert done.stderr.count("a process that was forked in compute must not return from it") == 2
     assert not lines_of_ours(done.stderr)
     assert "fork_posix" not in done.stderr
 

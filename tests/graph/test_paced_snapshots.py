@@ -105,5 +105,5 @@ def test_the_warning_about_a_slow_snapshot_names_the_largest_object(mpirun, tmp_
 
 
 def test_a_limit_of_the_loss_and_a_number_of_epochs_are_refused_together():
-    with pytest.raises(tg.UsageError, match="max_lost_s=5 and protect_every=3 both say when"):
+    with pytest.raises(tg.UsageError, match="max_lost_s=5 and protect_every=3 both control when"):
         job_of(None, max_lost_s=5, protect_every=3).start()

@@ -55,7 +55,7 @@ def test_the_manual_leads_from_a_bad_row_to_the_debugger_and_to_the_result(mpiru
     command, typed, answer = re.search(r"(?s)\$ (taskgraph replay .*?)\n.*\(Pdb\) (.*?\n)(.*?\n)", page).groups()
     debugged = python(tmp_path, "-X", "importtime", "-m", *command.split(), typed=typed)
     assert debugged.returncode == 1
-    assert "the real run has raised the same error" in debugged.stdout
+    assert "the real run raised the same error" in debugged.stdout
     assert f"(Pdb) {answer}" in debugged.stdout
     assert not re.search(r"mpi4py\.MPI|etcd3", debugged.stdout)
 
@@ -63,7 +63,7 @@ def test_the_manual_leads_from_a_bad_row_to_the_debugger_and_to_the_result(mpiru
     program.write_text(program.read_text().replace(line, f"{line}            if price < 0: breakpoint(); continue\n"))
     edited = replay(tmp_path, failed.stderr, "--profile", typed="p row\ncontinue\n")
     assert edited.returncode == 0, edited.stdout
-    assert all(text in edited.stdout for text in ("(Pdb) 373", "(differentiate)", "has not raised the error"))
+    assert all(text in edited.stdout for text in ("(Pdb) 373", "(differentiate)", "did not raise the error"))
     resumed = python(tmp_path, program, PYTHONBREAKPOINT="0").stdout
     assert "goes on at epoch" in resumed and "power of 0.9" in resumed
 
@@ -82,16 +82,16 @@ def test_one_of_the_tasks_that_fail_leaves_a_replay_with_its_error(mpirun, tmp_p
     assert failed.status == 1 and failed.stderr.count("Traceback") == 1, failed
     assert failed.stderr.count("taskgraph: retry") == options.get("retries", 0)
     replayed = replay(tmp_path, failed.stderr).stdout
-    assert "has raised the same error" in replayed and "difference" not in replayed
+    assert "raised the same error" in replayed and "difference" not in replayed
 
 
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("then", "options", "message"),
     [
-        ("pass", {}, "the error did not come back"),
-        ("die", {}, "the error did not come back"),
-        ("end", {}, "the repeat has ended before the epoch of the error"),
+        ("pass", {}, "the error did not recur"),
+        ("die", {}, "the error did not recur"),
+        ("end", {}, "the rerun ended before the epoch of the error"),
         ("hang", {"replay_timeout_s": 2, "abort_grace_s": 1}, "not finished within replay_timeout_s=2"),
         ("hang", {"replay": 0}, "the work so far is saved"),
     ],
@@ -109,7 +109,7 @@ def test_recording_changes_neither_the_error_nor_the_checkpoint(mpirun, tmp_path
 @pytest.mark.parametrize(
     ("arguments", "options", "last"),
     [
-        ("--epochs 18 --then die", {}, "retry 1 goes back to epoch 15"),
+        ("--epochs 18 --then die", {}, "retry 1 rolls back to epoch 15"),
         ("--epochs 0 12 29 --then pass", {"lookahead": 8}, "retry 1 (after 2 for earlier errors)"),
         ("--epochs 18 --then pass --where set_epoch", {"protect_every": "auto", "checkpoint": "saved"}, "retry 1"),
     ],
@@ -137,7 +137,7 @@ def test_a_death_and_a_stop_are_handled_while_a_retry_waits(tmp_path, every):
     env = {"TASKGRAPH_RETRIES": "1", "TASKGRAPH_CHECKPOINT": "saved", "TASKGRAPH_PROTECT_EVERY": every}
     arguments = ["--epochs", "18", "--pause", "3600"]
     with spmd.start(RAISING, ranks=3, args=arguments, env=env, cwd=tmp_path, ulfm=True) as job:
-        job.wait_for_line("retry 1 goes back")
+        job.wait_for_line("retry 1 rolls back")
         ranks = job.ranks()
         os.kill(ranks[0], signal.SIGKILL)
         job.wait_for_line("takes over")

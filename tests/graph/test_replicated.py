@@ -167,13 +167,13 @@ def cycle_without_inputs(task, ctx):
     ("compose", "message"),
     [
         (cycle, "in a cycle: .* update 0 of 'w'"),
-        (cycle_without_inputs, "only some tasks receive values of this epoch before it"),
+        (cycle_without_inputs, "only some tasks receive values of this epoch before the update"),
         (lambda task, ctx: ctx.task_id or ctx.update(count, "w"), "task 1 has none: all tasks of a group must"),
         (lambda task, ctx: ctx.update(np.copy if ctx.task_id else count, "w"), r"count\(\), but task 1 has .* copy"),
         (lambda task, ctx: ctx.update(in_place, "w", ctx.scatter("x")), "scatter .* may differ between tasks"),
         (lambda task, ctx: ctx.update(lambda w: w + ctx.task_id, "w"), "refers to a task or its context"),
         (lambda task, ctx: ctx.update(count, "v"), "no replicated state named 'v'; it has 'w'"),
-        (lambda task, ctx: ctx.update(len, "w"), "has returned a int"),
+        (lambda task, ctx: ctx.update(len, "w"), "returned a int"),
         (lambda task, ctx: ctx.compose(lambda ins, outs: count(task.w)), "w is .* changed outside ctx.update"),
     ],
 )

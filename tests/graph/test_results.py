@@ -50,7 +50,7 @@ def test_a_result_without_a_pickle_is_named_and_does_not_end_the_job(caplog):
     job = job_of(Returning(threading.Lock()), Returning(5))
     assert job.start() == 0
     assert job.results == [None, 5]
-    assert "job.results[0] is None: what exit has returned cannot be pickled" in caplog.text
+    assert "job.results[0] is None: the return value of exit cannot be pickled" in caplog.text
 
 
 PROGRAM = """

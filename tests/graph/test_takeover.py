@@ -92,7 +92,7 @@ def test_only_the_lists_that_name_files_tell_jobs_apart(data):
 def test_new_ranks_that_find_another_file_do_not_take_over(data):
     (data / "go-on").touch()
     with start(PROGRAM, cwd=data, faults="kill rank=1 epoch=40", env={"IN_EPOCH_3": "echo 9 > part-9"}) as job:
-        job.wait_for_line("another job: FILES is .*part-9.* and was .*continues on its old ranks", LIMIT_S)
+        job.wait_for_line("a different job: FILES is .*part-9.* and was .*continues on its old ranks", LIMIT_S)
         (data / "go-on").unlink()
         done = job.finish(LIMIT_S)
     assert is_right(done), done

@@ -219,20 +219,20 @@ REFUSED = {
     "center=-1 is out of bounds: use 0 or more": lambda: Star(-1),
     "center=6 is not a task of num_tasks=6: use 0 to 5": lambda: Star(6).linkages(6),
     "num_tasks=6 is not a power of two, which Hypercube needs: use 4 or 8": lambda: Hypercube().linkages(6),
-    "shape=() is not a sequence": lambda: Grid(()),
-    "shape=6 is not a sequence": lambda: Grid(6),  # type: ignore[arg-type]
+    "shape=() must be a non-empty sequence": lambda: Grid(()),
+    "shape=6 must be a non-empty sequence": lambda: Grid(6),  # type: ignore[arg-type]
     "shape[1]=0 is out of bounds: use 1 or more": lambda: Grid((2, 0)),
     "shape[0]='2' is not an integer": lambda: Grid("23"),  # type: ignore[arg-type]
     "shape=(2, 2) holds 4 tasks, but num_tasks=6": lambda: Grid((2, 2)).linkages(6),
-    "periodic=(True,) is neither one bool nor one for each axis of shape=(2, 3)": lambda: Grid((2, 3), (True,)),
-    "periodic=1 is neither one bool": lambda: Grid((2, 3), 1),  # type: ignore[arg-type]
-    "periodic=[1, 0] is neither one bool": lambda: Grid((2, 3), [1, 0]),  # type: ignore[list-item]
+    "periodic=(True,) must be a bool, or one bool for each axis of shape=(2, 3)": lambda: Grid((2, 3), (True,)),
+    "periodic=1 must be a bool": lambda: Grid((2, 3), 1),  # type: ignore[arg-type]
+    "periodic=[1, 0] must be a bool, or one bool": lambda: Grid((2, 3), [1, 0]),  # type: ignore[list-item]
     "edges: a matrix of shape (2, 3) is not square": lambda: Adjacency(np.ones((2, 3))),
     "edges: a matrix of shape (3, 2) is not square": lambda: Adjacency(scipy.sparse.csr_array(np.ones((3, 2)))),
     "edges has 5 nodes, but num_tasks=6": lambda: Adjacency(np.eye(5)).linkages(6),
     "edges: node 'a' is not one of 0 to 1": lambda: Adjacency(nx.Graph([("a", 0)])),
     "edges: node 2 is not one of 0 to 1": lambda: Adjacency(nx.Graph([(0, 2)])),
-    "edges=list is neither a scipy.sparse matrix nor": lambda: Adjacency([[0, 1], [1, 0]]),
+    "edges=list must be a scipy.sparse matrix,": lambda: Adjacency([[0, 1], [1, 0]]),
 }
 
 

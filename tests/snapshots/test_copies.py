@@ -115,5 +115,5 @@ def test_a_copy_that_was_damaged_or_forged_is_never_taken_for_one(data):
         lead[data.draw(st.integers(KNOWN_BYTES, len(lead) - 1))] ^= data.draw(st.integers(1, 255))
     else:
         del lead[data.draw(st.integers(0, len(lead) - 1)) :]
-    with pytest.raises(ValueError, match="no header"):
+    with pytest.raises(ValueError, match="not a valid snapshot header"):
         decode_copy([bytes(lead)])

@@ -171,7 +171,7 @@ def test_an_array_that_nothing_refers_to_any_more_is_missed_wherever_it_was():
     [
         (
             lambda self, framework: (one(self, framework), framework.protect("v", self.w)),
-            r"has not kept the array that protect\('v'\) returned.* write self\.w = framework\.protect\('v', self\.w\)",
+            r"did not keep the array that protect\('v'\) returned.* write self\.w = framework\.protect\('v', self\.w\)",
         ),
         (
             lambda self, framework: [setattr(self, "x", np.zeros(3)), framework.protect("w", self.x)].clear(),
@@ -320,7 +320,9 @@ class Committed(Reporter):
     [(Careless("nowhere"), "exit"), (Careless("as None"), "exit"), (Committed("nowhere"), "committed")],
 )
 def test_a_result_that_only_epochs_set_is_missed_after_the_first_one(task, method):
-    with pytest.raises(UsageError, match=f"{method} of task 0 reads self.loss, which (epochs set|is None after init)"):
+    with pytest.raises(
+        UsageError, match=f"{method} of task 0 reads self.loss, which (is set during epochs|is None after init)"
+    ):
         run_job(task, epochs=9)
     assert task.steps == [0]
 

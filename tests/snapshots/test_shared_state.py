@@ -178,5 +178,5 @@ def test_shared_is_true_or_false():
 
     job = tg.Job("wrong", num_tasks=1, epochs=1)
     job.set_task_builder(lambda task_id: Wrong())
-    with pytest.raises(tg.UsageError, match="shared='all': give True or False"):
+    with pytest.raises(tg.UsageError, match="shared='all': pass True or False"):
         tg.testing.run(job)

@@ -84,7 +84,9 @@ def test_a_copy_in_a_free_slot_is_not_overwritten_while_it_lives(slots, writer):
 def test_the_tasks_of_a_host_are_refused_if_they_do_not_fit_together(slots, monkeypatch):
     monkeypatch.setattr(slot_space, "free_bytes", lambda directory: 300 * MIB)
     slot_space.claim_space(slots.path, 0, 100 * MIB, 2)
-    with pytest.raises(UsageError, match=r"task 1 has 100 MiB.* 200 MiB for 2 snap.* 400 MiB .* room for 300 MiB of "):
+    with pytest.raises(
+        UsageError, match=r"task 1 takes 100 MiB.* 200 MiB for 2 snap.* 400 MiB .* room for 300 MiB of "
+    ):
         slot_space.claim_space(slots.path, 1, 100 * MIB, 2)
 
 

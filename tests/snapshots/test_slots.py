@@ -210,11 +210,11 @@ def test_of_a_snapshot_that_is_repeated_what_changed_can_be_sent_however_often_n
 
 def test_without_a_snapshot_that_was_repeated_there_is_no_change_to_send(repeated):
     writer = repeated.snapshots.writer
-    with pytest.raises(ValueError, match="task 0 has no snapshot that is a change of another"):
+    with pytest.raises(ValueError, match="task 0 has no incremental snapshot"):
         writer.change(b"")
     assert repeated.snapshots.repeat(1, 1, -1)
     writer.forget()
-    with pytest.raises(ValueError, match="task 0 has no snapshot that is a change of another"):
+    with pytest.raises(ValueError, match="task 0 has no incremental snapshot"):
         writer.change(b"")
 
 
@@ -534,7 +534,7 @@ def test_a_new_backup_is_refilled_with_snapshots_of_older_generations_by_any_ran
 @given(st.binary(max_size=300))
 @settings(max_examples=200)
 def test_bytes_that_are_no_header_are_refused(data):
-    with pytest.raises(ValueError, match="no header of a snapshot"):
+    with pytest.raises(ValueError, match="not a valid snapshot header"):
         DeltaHead.decode(data)
 
 
@@ -545,7 +545,7 @@ def test_a_header_with_a_wrong_bit_is_none(host):
     header = bytearray(snapshots.write(1, 0, host.parts).delta().head.encode())
     for bit in range(8 * len(header)):
         header[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(ValueError, match="no header of a snapshot"):
+        with pytest.raises(ValueError, match="not a valid snapshot header"):
             DeltaHead.decode(bytes(header))
         header[bit // 8] ^= 1 << bit % 8
 
@@ -715,7 +715,7 @@ def test_a_full_host_is_an_error_that_names_both_sizes_and_leaves_nothing(host, 
     monkeypatch.setattr(os, "posix_fallocate", fill_up)
     host.w = np.zeros(5000)
     host.form = Form.of({"w": host.w, "text": None})
-    with pytest.raises(UsageError, match=r"needs \d+ bytes, and .* has \d+ left .*--shm-size="):
+    with pytest.raises(UsageError, match=r"needs \d+ bytes, but .* has only \d+ left .*--shm-size="):
         host.snapshots()
     assert host.slots.table.others(0) == []
     monkeypatch.undo()

@@ -127,7 +127,7 @@ def test_an_unknown_linkage_is_named_with_those_that_there_are():
         tg.UsageError, match=r"linkage 'up' is unknown to task 1, epoch 0; known linkages: 'parents', 'children'"
     ):
         asks(lambda ctx: ctx.neighbors("up"), topology=tg.topology.Tree(fanout=2))
-    with pytest.raises(tg.UsageError, match="known linkages: none, call add_topology or add_linkage"):
+    with pytest.raises(tg.UsageError, match="known linkages: none. Call add_topology or add_linkage"):
         asks(lambda ctx: ctx.neighbors("up"))
 
 
@@ -176,7 +176,7 @@ def test_compose_belongs_into_set_epoch():
 
 @pytest.mark.parametrize("wrong", [5, "name", None])
 def test_what_cannot_compute_is_no_processor(wrong):
-    with pytest.raises(tg.UsageError, match=r"processor=.* is neither callable nor has a compute method"):
+    with pytest.raises(tg.UsageError, match=r"processor=.* must be callable or have a compute method"):
         run(lambda ctx, epoch: ctx.compose(wrong))
 
 
@@ -210,7 +210,9 @@ def test_a_processor_takes_two_arguments(processor, right):
     ],
 )
 def test_what_is_no_channel_of_that_direction_is_refused(arguments):
-    with pytest.raises(tg.UsageError, match=r"compose was given .* where a channel of ctx.(inbound|outbound) belongs"):
+    with pytest.raises(
+        tg.UsageError, match=r"compose was given .* where a channel from ctx.(inbound|outbound) was expected"
+    ):
         run(lambda ctx, epoch: ctx.compose(nothing, **arguments(ctx)))
 
 

@@ -102,7 +102,7 @@ def test_a_name_given_twice_is_refused():
 
 @pytest.mark.parametrize("name", ["", 5, None])
 def test_what_is_no_name_is_refused(name):
-    with pytest.raises(UsageError, match=f"name={name!r} is not a name"):
+    with pytest.raises(UsageError, match=f"name={name!r} must be a non-empty str"):
         framework().protect(name, np.zeros(1))
 
 

@@ -108,7 +108,7 @@ def test_a_number_and_its_text_are_different_tags():
         pytest.param(
             {0: (ends(ins="0>0"), ends(outs="0>0"))},
             {
-                "processor 0 of task 0 comes before processor 1 of task 0 by the order composed",
+                "processor 0 of task 0 comes before processor 1 of task 0 by the order of composition",
                 "processor 1 of task 0 comes before processor 0 of task 0 by channel 0 -> 0 'x'",
             },
             id="against the order of a task",
@@ -124,9 +124,9 @@ def test_a_number_and_its_text_are_different_tags():
         pytest.param(
             {0: (ends(ins="1>0"), ends(outs="0>1")), 1: (ends(ins="0>1"), ends(outs="1>0"))},
             {
-                "processor 0 of task 0 comes before processor 1 of task 0 by the order composed",
+                "processor 0 of task 0 comes before processor 1 of task 0 by the order of composition",
                 "processor 1 of task 0 comes before processor 0 of task 1 by channel 0 -> 1 'x'",
-                "processor 0 of task 1 comes before processor 1 of task 1 by the order composed",
+                "processor 0 of task 1 comes before processor 1 of task 1 by the order of composition",
                 "processor 1 of task 1 comes before processor 0 of task 0 by channel 1 -> 0 'x'",
             },
             id="across tasks by their orders",

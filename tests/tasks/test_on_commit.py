@@ -162,7 +162,7 @@ def test_what_cannot_wait_for_a_commit_is_refused_with_the_way_out(tmp_path):
     ("get", "why"),
     [
         (lambda self: self.ctx, "between two epochs or after the last: .* call the function directly"),
-        (None, "reads self.ctx, a context.* Call a function directly"),
+        (None, "reads self.ctx, a context.* Call functions directly"),
     ],
 )
 def test_it_is_refused_where_nothing_can_be_undone(method, get, why):

@@ -159,7 +159,7 @@ def test_a_second_put_is_an_error(ranks):
         outs[0].put(1)
         outs[0].put(2)
 
-    with pytest.raises(tg.GraphError, match=r"channel 0 -> 1 'x' was put a second value in epoch 3") as raised:
+    with pytest.raises(tg.GraphError, match=r"channel 0 -> 1 'x' was given a second value in epoch 3") as raised:
         run(
             lambda ctx, epoch: ctx.compose(twice if epoch == 3 else put(1), outs=ctx.outbound(1, "x")),
             lambda ctx, epoch: ctx.compose(get_into([]), ins=ctx.inbound(0, "x")),
@@ -174,7 +174,7 @@ def test_a_value_never_put_is_an_error(ranks):
     def forgets(ins, outs):
         outs[0].put(1)
 
-    said = r"processor 1 of task 0 returned without a value in its out channel 0 -> 1 'y': put one value per"
+    said = r"processor 1 of task 0 returned without putting a value into its out channel 0 -> 1 'y': put one value per"
 
     def compose(ctx, epoch):
         ctx.compose(lambda ins, outs: None)
@@ -255,7 +255,7 @@ def test_a_channel_that_was_not_composed_does_not_work():
         channel = ctx.inbound(0, "x")
         ctx.compose(lambda ins, outs: channel.get())
 
-    with pytest.raises(tg.UsageError, match=r"get on channel 0 -> 0 'x', which no processor of epoch 0 has"):
+    with pytest.raises(tg.UsageError, match=r"get on channel 0 -> 0 'x', which no processor of epoch 0 uses"):
         run(compose)
 
 

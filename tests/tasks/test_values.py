@@ -207,13 +207,15 @@ def test_an_object_that_changes_after_the_put_arrives_as_it_was(ranks):
 
 @by_both_ways
 def test_a_memoryview_is_refused_with_what_to_put_instead(ranks):
-    with pytest.raises(tg.UsageError, match=r"channel 0 -> 1 'value' was put a memoryview.* numpy.asarray\(view\)"):
+    with pytest.raises(tg.UsageError, match=r"channel 0 -> 1 'value' was given a memoryview.* numpy.asarray\(view\)"):
         carried([memoryview(b"abc")], ranks)
 
 
 @by_both_ways
 def test_an_object_that_cannot_be_pickled_is_refused_at_the_put(ranks):
-    with pytest.raises(tg.GraphError, match="channel 0 -> 1 'value' was put a value that cannot be pickled") as raised:
+    with pytest.raises(
+        tg.GraphError, match="channel 0 -> 1 'value' was given a value that cannot be pickled"
+    ) as raised:
         carried([lambda: None], ranks)
     assert any(entry.name == "send" for entry in raised.traceback)
     assert isinstance(raised.value.__cause__, TypeError | AttributeError | pickle.PicklingError)

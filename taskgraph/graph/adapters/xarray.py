@@ -27,7 +27,7 @@ def compare_labels(left: Any, right: Any) -> tuple[str, str] | None:
         if difference is not None:
             return f"{names[0]} {difference[0]}", f"{names[1]} {difference[1]}"
     if dict(left.sizes) != dict(right.sizes):
-        return f"{names[0]} of the sizes {dict(left.sizes)}", f"{names[1]} of the sizes {dict(right.sizes)}"
+        return f"{names[0]} with sizes {dict(left.sizes)}", f"{names[1]} with sizes {dict(right.sizes)}"
     return None
 
 

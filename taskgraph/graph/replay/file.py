@@ -128,4 +128,6 @@ class TaskReplay:
         except (OSError, ImportError) as error:
             raise UsageError(f"{shown} cannot be read: {error}") from None
         except (zipfile.BadZipFile, KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"{shown} is damaged, or no replay ({error}): name the .replay file of a job") from None
+            raise UsageError(
+                f"{shown} is damaged or is not a replay ({error}): pass the .replay file of a job"
+            ) from None

@@ -78,8 +78,8 @@ class Player:
                 self._missing = name_of(runner.awaited()[0])
                 if real.is_complete:
                     raise UsageError(
-                        f"the real run has received nothing from channel {self._missing} in epoch {epoch}: an edited "
-                        "task can read only the channels that were recorded"
+                        f"the real run received nothing from channel {self._missing} in epoch {epoch}: an edited task "
+                        "can read only the channels that were recorded"
                     ) from None
                 return
             runner.give_back()
@@ -99,17 +99,19 @@ class Player:
         elif count := sum(len(set(one.digests) & set(other.digests)) for _, one, other in self._played):
             yield f"{counted(count, 'value')} compared: the same bits as in the real run"
         if replayed.error and real.error != replayed.error:
-            yield f"in epoch {epoch} the recording has {real.error or 'no error'}, and the replay {replayed.error}"
+            yield (
+                f"in epoch {epoch} the recording has {real.error or 'no error'}, but the replay raised {replayed.error}"
+            )
         elif real.error and not replayed.error:
-            yield f"the replay has not raised the error of the real run, {real.error}"
+            yield f"the replay did not raise the error of the real run: {real.error}"
         elif real.error:
-            yield "the real run has raised the same error"
+            yield "the real run raised the same error"
         if self._missing and not real.is_complete:
-            yield f"the replay has reached the end of the recording, before channel {self._missing}"
+            yield f"the replay reached the end of the recording, before channel {self._missing}"
         if self.difference is not None or real.error != replayed.error:
             here = Numerics(thread_limit.count or 1, loaded_libraries())
             found = differences({"in the job": self._replay.index.numerics, "here": here}, thread_setting="threads")
-            causes = "; ".join([*found, "other arguments or files, or unprotected state"])
+            causes = "; ".join([*found, "different arguments or files, or unprotected state"])
             yield f"unless you have edited the task, possible causes are: {causes}"
 
 
@@ -120,8 +122,8 @@ class _SameLayout(NoSnapshots):
     def declare(self, replica: Replica) -> None:
         if list((layout := layout_of(replica)).items()) != list(self._layout.items()):
             raise UsageError(
-                f"task {replica.id} protects {layout}, but the replay has {self._layout}: give the program the "
-                "arguments of the real run, and let init protect the same state"
+                f"task {replica.id} protects {layout}, but the replay has {self._layout}: pass the arguments of the "
+                "real run, and protect the same state in init"
             )
 
 

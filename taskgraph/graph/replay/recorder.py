@@ -87,7 +87,7 @@ class TaskRecorder:
             store = CheckpointStore(self._config.checkpoint or DIRECTORY, self._config.name)
             path = store.put_replay(replay.index.task, replay.index.first, replay.write)
         except TaskgraphError as error:
-            return f"there is no replay: {error}"
+            return f"no replay was recorded: {error}"
         return f"to replay {replay}: {shlex.join(['taskgraph', 'replay', path, *sys.argv])}"
 
 
@@ -124,6 +124,7 @@ class _RecordedTask(ObservedTask):
             raise RecordingOver(self._recorder.write())
         elif self.seen.is_complete or processor == self._failed.processor:
             raise RecordingOver(
-                "the error did not come back when its epoch was repeated, so it depends on more than the task's "
-                f"protected state and inputs; retries= lets a job survive a passing error\n{self._recorder.write()}"
+                "the error did not recur when its epoch was repeated, so it depends on more than the task's protected "
+                "state and inputs; retries= lets a job survive a transient error\n"
+                f"{self._recorder.write()}"
             )
