@@ -77,7 +77,7 @@ def allow_fresh_start(
         name = max(damaged)
         raise CheckpointDamaged(
             f"job {store.job!r} has unfinished work at {store.url}, but none of its checkpoints can be used, such as "
-            f"{name}: {damaged[name]}. They stay as they are. Restore their files, give this job another name=, or "
+            f"{name}: {damaged[name]}. They were left untouched. Restore their files, give this job another name=, or "
             "start from scratch with resume='never', which abandons the old state"
         )
     if config.resume == "require" and is_first:
@@ -132,14 +132,14 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     if is_afresh and config.resume == "idempotent" and found.finished:
         _start_finished_job(store, config)
     elif is_afresh and ARGUMENTS in config.inputs and (manifests or incomplete):
-        why = "has finished. To continue that run, give resume='require'" if manifests else "has no complete checkpoint"
+        why = "has finished. To continue that run, pass resume='require'" if manifests else "has no complete checkpoint"
         log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
     differs = difference(complete[0], config) if complete else None
     if differs is None:
         if complete and again is None:
             _compare_command_lines(complete[0], config)
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
-            log.warning("job %r finds its checkpoints in %s, and writes new ones to %s", store.job, former, store.url)
+            log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
         return Candidates(tuple(one for one in complete if _has_usable_tasks(one, config)), damaged, extended)
     there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
     if extended and config.resume != "require":
@@ -148,7 +148,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     remedies = ["Use the same options to resume from it", "give this job another name="]
     if _misfit(complete[0], config) is None:
         if ARGUMENTS in config.inputs:
-            remedies.insert(1, "give inputs= with the arguments that must stay the same, without those that may change")
+            remedies.insert(1, "set inputs= to only the arguments that must stay the same")
         remedies.append("accept the new inputs with resume='changed'")
     raise UsageError(
         f"{there} was written by a job with other options: {differs}. {', '.join(remedies)}, "
@@ -163,12 +163,12 @@ def _compare_command_lines(manifest: Manifest, config: Config) -> None:
         return
     message = (
         f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r} when checkpoint {manifest.name} of "
-        f"job {config.name!r} was written. If this is another case, give it another name=, or start from scratch with "
-        "resume='never'. If it is the same, confirm that with resume='changed', or give inputs= with what must stay "
-        "the same"
+        f"job {config.name!r} was written. If this is a different computation, give it another name=, or start from "
+        "scratch with resume='never'. If it is the same, confirm that with resume='changed', or set inputs= to the "
+        "values that must stay the same"
     )
     if config.strict:
-        raise UsageError(f"the job is strict, and does not resume: {message}")
+        raise UsageError(f"the job is strict, so it will not resume: {message}")
     log.warning("the job resumes, although %s", message)
 
 
@@ -176,12 +176,12 @@ def _start_finished_job(store: CheckpointStore, config: Config) -> None:
     """Warn, or raise `UsageError`, because a job with ``resume="idempotent"`` has finished, and is about to start."""
     if config.needs.calls_engine:  # its program would have ended by now, had it found the final state
         raise UsageError(
-            f"job {config.name!r} has finished, but {store.url} has no checkpoint of it that can be read. "
-            "resume='idempotent' keeps its results: give this job another name=, or replace it with resume='auto'"
+            f"job {config.name!r} has finished, but {store.url} has no readable checkpoint of it. resume='idempotent' "
+            "keeps its results: give this job another name=, or replace it with resume='auto'"
         )
     log.warning(
-        "job %r starts from the beginning, although it has finished: resume='idempotent' skips only a whole program "
-        "that 'taskgraph run' has seen succeed, and whose name=, checkpoint= and resume= are not computed",
+        "job %r starts from the beginning, although it has finished: resume='idempotent' skips a program only if it "
+        "ran to completion under 'taskgraph run', and its name=, checkpoint= and resume= are not computed at run time",
         config.name,
     )
 
@@ -204,7 +204,7 @@ def _misfit(manifest: Manifest, config: Config) -> str | None:
         remedy = " (resume='changed' accepts that)" if config.needs.redivides_state else ""
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}{remedy}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
-        return f"epochs is {config.epochs}, but it has already finished {manifest.name.boundary}"
+        return f"epochs is {config.epochs}, but the job has already finished {manifest.name.boundary}"
     return None
 
 
@@ -238,7 +238,7 @@ def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ..
     limit_s = LIST_S + sum(manifest.sizes[task] for task in tasks) / _SLOWEST
     try:
         return store.patiently(
-            lambda: within(limit_s, read, f"{store.url} did not deliver the files of {manifest.name}")
+            lambda: within(limit_s, read, f"could not read the files of {manifest.name} from {store.url}")
         )
     except CheckpointDamaged as error:
         return str(error)
@@ -258,7 +258,7 @@ def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
 
 def ask(store: CheckpointStore, access: Callable[[], T]) -> T:
     """Do a short access to a store, with a time limit, and again for a while if it fails. Raises CheckpointError."""
-    return store.patiently(lambda: within(LIST_S, access, f"{store.url} has not answered"))
+    return store.patiently(lambda: within(LIST_S, access, f"{store.url} did not respond"))
 
 
 def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:

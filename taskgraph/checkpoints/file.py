@@ -265,19 +265,19 @@ class Reader:
         if magic not in _FORMATS:
             raise CheckpointDamaged("it is not a checkpoint file")
         if length > min(size, _MOST_HEAD):
-            raise CheckpointDamaged(f"its head claims {length} bytes")
+            raise CheckpointDamaged(f"its header claims {length} bytes")
         body = self._take(length)
         try:
             head = replace(_decode(json.loads(body)), format=_FORMATS[magic])
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
-            raise CheckpointDamaged(f"its head cannot be read: {error!r}") from error
+            raise CheckpointDamaged(f"its header cannot be read: {error!r}") from error
         digests = DIGEST * sum(-(-one // BLOCK) for one in head.lengths)
         if _LEAD.size + length + (digests + _CHECK) * (head.format > 2) + own_bytes(head) + _CHECK != size:
-            raise CheckpointDamaged(f"its size of {size} bytes does not match its head")
+            raise CheckpointDamaged(f"its size of {size} bytes does not match its header")
         if head.format > 2:
             self._digests = self._take(digests) if digests else b""
             if self._check.digest() != self._take(_CHECK):
-                raise CheckpointDamaged("its head does not match its checksum")
+                raise CheckpointDamaged("its header does not match its checksum")
         return head
 
     def read(self, part: int, start: int = 0, stop: int | None = None) -> bytearray:

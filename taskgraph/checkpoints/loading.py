@@ -123,8 +123,8 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
         if complete:
             return Checkpoint(store, complete[0])
     raise CheckpointError(
-        f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}: give the location that the "
-        "job had as checkpoint=, without the job's name. 'taskgraph checkpoint list' shows what is there"
+        f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}: pass the location that the "
+        "job used as checkpoint=, without the job's name. 'taskgraph checkpoint list' shows what is there"
     )
 
 
@@ -163,8 +163,8 @@ def ranks_of_checkpoint(config: Config) -> int | None:
     if ranks not in (None, config.num_tasks) and not config.other_ranks:
         raise UsageError(
             f"the checkpoint of {config.name!r} was written by {ranks} ranks, and there are {config.num_tasks} now. "
-            f"Start it with -n {ranks}; or let it resume with {config.num_tasks} by setting TASKGRAPH_OTHER_RANKS=1, "
-            "which changes the bits of the result; or start from scratch with resume='never'"
+            f"Start it with -n {ranks}; or set TASKGRAPH_OTHER_RANKS=1 to resume on {config.num_tasks} ranks, in which "
+            "case the result is not bit-identical; or start from scratch with resume='never'"
         )
     return ranks
 

@@ -98,10 +98,13 @@ def _mistake(text: str, environ: Mapping[str, str]) -> str | None:
     for found in _VARIABLE.finditer(text):
         variable = found[1] or found[2]
         if variable and not environ.get(variable):
-            return f"names the variable {variable}, which is not set: set it on all hosts, or write its value"
+            return f"refers to the variable {variable}, which is not set: set it on all hosts, or write its value"
     scheme = _ONE_SLASH.match(text)
     if scheme and not _LOCAL.match(text) and _is_protocol(scheme[1]):
-        return f"has one slash after the scheme, as a Path makes of a URL: give a str that begins with {scheme[1]}://"
+        return (
+            "has only one slash after the scheme, which happens when a URL is converted to a Path: pass a str that "
+            f"begins with {scheme[1]}://"
+        )
     return None
 
 

@@ -147,7 +147,7 @@ class CheckpointRounds:
                 self._save = report
                 self._shut_gate()
         elif self._stop is None:
-            log.info("rank=%d was told to end the job: %s", report.rank, report.why)
+            log.info("rank=%d was asked to stop the job: %s", report.rank, report.why)
             config = self._config
             self._stop = Stop(report, self._clock(), config.stop_timeout_s, self.locate, self._amend, config.needs)
             self._shut_gate()
@@ -199,7 +199,7 @@ class CheckpointRounds:
                 return self._request(commit_point, now) if now >= self.schedule.due else self.schedule.due - now
             return self._look(self._round, history, commit_point, now)
         except CoordinatorError as error:
-            log.debug("checkpoints wait for etcd: %s", error)
+            log.debug("checkpoints are waiting for etcd: %s", error)
             self.gate.open()
             return _AGAIN_S
         except CheckpointError as error:
@@ -324,7 +324,7 @@ class CheckpointRounds:
         self._catalog.complete(name, history, sizes, base=base)
         assert self._safe_at is not None
         if self.schedule.failures:
-            log.warning("checkpoints are written again: %s is complete", name)
+            log.warning("checkpoints are working again: %s is complete", name)
         self.schedule.completed(self._safe_at)
         self._round = None
         self._is_hurried, self._is_round_hurried = self._is_hurried and not self._is_round_hurried, False
@@ -413,7 +413,7 @@ class CheckpointRounds:
         while not self._are_written(last, sizes, has_base=base is not None):
             if not is_patient():
                 log.warning(
-                    "THE FINAL STATE IS NOT KEPT: the files of tasks %s were not written to %s in time",
+                    "THE FINAL STATE WAS NOT SAVED: the files of tasks %s were not written to %s in time",
                     self._missing(last),
                     store.url,
                 )

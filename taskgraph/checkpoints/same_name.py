@@ -122,9 +122,9 @@ class JobNumber:
         self.take(choose_number(self._position, equal, existing, self._used))
         if not equal and self._position in self._used and self._position in (manifests or ()) and not share.start:
             log.warning(
-                "job %r starts from the beginning as %r: its tasks have other initial values than those of the "
-                "earlier, shorter job. To continue that job, let the builder and init make the same values, and seed "
-                "them",
+                "job %r starts from the beginning as %r: its tasks have different initial values from those of the "
+                "earlier, shorter job. To continue that job, make the builder and init produce the same values, and "
+                "seed their random numbers",
                 self._given.name,
                 self.config.name,
             )

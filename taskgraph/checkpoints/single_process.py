@@ -165,7 +165,7 @@ class SingleProcessCheckpoints(NoSnapshots):
                 raise JobEnded(self._forced)
             return
         self._num_signals += 1
-        request = StopRequested(0, f"it got {number.name}", self._num_signals, wait_after(number))
+        request = StopRequested(0, f"it received {number.name}", self._num_signals, wait_after(number))
         self._schedule.due = 0.0
         if self._stop is None:
             self._stop = self._begin_stop(request)
@@ -363,7 +363,7 @@ class SingleProcessCheckpoints(NoSnapshots):
                 self._write_files(*self._last, final=True)
             self._catalog.end(None)
         except CheckpointError as error:
-            log.warning("%s; the next run of this name may resume from its last checkpoint", error)
+            log.warning("%s; the next run of this job may resume from its last checkpoint", error)
 
     def save_before_error(self) -> None:
         """Write the recent copy, because an error ends the job, and tell the user."""
@@ -388,7 +388,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Wait for the thread while it makes progress. Return True if it has ended."""
         while self._thread is not None and self._thread.is_alive():
             if self._clock() - self._progress_at > END_S:
-                log.warning("the checkpoint store %s does not answer at the end of the job", self._catalog.store.url)
+                log.warning("the checkpoint store %s did not respond at the end of the job", self._catalog.store.url)
                 return False
             self._thread.join(JOIN_S)
         return True

@@ -136,8 +136,8 @@ class CheckpointStore:
                 waited_s = time.monotonic() - began
                 if waited_s >= self._patience_s:
                     raise CheckpointUnavailable(
-                        f"{error}. The store has failed for {waited_s:.0f} s, and its checkpoints stay as they are: "
-                        "try again when it works, or let a job wait longer with checkpoint_timeout_s="
+                        f"{error}. The store has been failing for {waited_s:.0f} s; its checkpoints were left "
+                        "untouched. Try again when it works, or raise checkpoint_timeout_s= to wait longer"
                     ) from error
                 if pause_s == _FIRST_PAUSE_S:
                     log.warning("%s; trying again for %.0f s", error, self._patience_s - waited_s)

@@ -216,9 +216,9 @@ class CheckpointReader:
         self._has_warned = bool(differing)
         if differing and is_first_on_host(f"{self._store.job} {name}"):
             log.warning(
-                "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is to "
-                "be expected after an edit, or without a seed. If this is another case, give it another name=, or "
-                "start from scratch with resume='never'",
+                "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is "
+                "expected after an edit, or without a seed. If this is a different computation, give it another "
+                "name=, or start from scratch with resume='never'",
                 self._store.job,
                 name,
                 replica.id,
@@ -229,7 +229,7 @@ class CheckpointReader:
         if self._manifest is None or self._manifest.name != name:
             self._manifest = self._store.manifest(name)
         if self._manifest is None:
-            raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} has no manifest any more")
+            raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} no longer has a manifest")
         return self._manifest
 
     def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:

@@ -206,7 +206,7 @@ class CheckpointThread:
         try:
             self._coordinator.write(write.entries, absent=write.absent)
         except CoordinatorError as error:
-            return f"the last state is not saved: {error}"
+            return f"the last state was not saved: {error}"
         return self._wait_until_saved(asked, is_current)
 
     def _wait_until_saved(self, asked: SaveRequested, is_current: Callable[[], bool]) -> str | None:
@@ -216,10 +216,10 @@ class CheckpointThread:
             if complete is not None and complete.boundary >= asked.boundary:
                 return saved_before_error(complete, self._rounds.locate)
             if failed is not None and failed.why and (failed.boundary, failed.generation) == astuple(asked):
-                return f"the last state is not saved: {failed.why}"
+                return f"the last state was not saved: {failed.why}"
             # The other ranks have about as much to write as this one.
             if time.monotonic() > self._moved_at + END_S + 3 * self._writing_s:
-                return f"the last state is not saved: it was not written to {self._config.checkpoint} in time"
+                return f"the last state was not saved: it was not written to {self._config.checkpoint} in time"
             time.sleep(POLL_S)
         return None
 
@@ -233,9 +233,9 @@ class CheckpointThread:
             self._thread.join(JOIN_S)
         if self._thread.is_alive() and self._is_root:
             log.warning(
-                "%s does not answer at the end of the job%s",
+                "%s did not respond at the end of the job%s",
                 self._heartbeat.store.url,
-                ": the next run of this name may resume from its last checkpoint" if finished else "",
+                ": the next run of this job may resume from its last checkpoint" if finished else "",
             )
 
     def _is_patient(self) -> bool:
@@ -383,7 +383,7 @@ class CheckpointThread:
                 was_shut_down=self._was_shut_down,
             )
         except CheckpointError as error:
-            log.warning("%s; the next run of this name may resume from its last checkpoint", error)
+            log.warning("%s; the next run of this job may resume from its last checkpoint", error)
 
     def _final_base(self, name: Name) -> Name | None:
         """Return the checkpoint that the final files may build on. A host with little state does not ask for it."""
@@ -398,7 +398,7 @@ class CheckpointThread:
         """Request the end of the job. Called in a signal handler."""
         self._stops_requested += 1
         self._stop_request = StopRequested(
-            self._rank, f"it got {number.name}", self._stops_requested, wait_after(number)
+            self._rank, f"it received {number.name}", self._stops_requested, wait_after(number)
         )
         self._news.set()
 

@@ -208,8 +208,8 @@ class OutputFiles:
         if self._recorder is None or self._recorder.is_preloaded or not (self._config and self._config.supervised):
             return ""
         return (
-            f"what compiled code writes is not seen, since {LIBRARY.name} is not in LD_PRELOAD. If the ranks run in a "
-            f"container, set LD_PRELOAD={LIBRARY} within it"
+            f"writes from compiled code cannot be tracked, because {LIBRARY.name} is not in LD_PRELOAD. If the ranks "
+            f"run in a container, set LD_PRELOAD={LIBRARY} within it"
         )
 
     def _take_over(self) -> list[Change]:
@@ -285,11 +285,11 @@ class OutputFiles:
             if not self._config.outputs:
                 log.warning("%s stays open across steps, and is not rolled back: %s", path, remedy)
             elif self._can_resume:
-                better = "list it in outputs=" if sees_all else "start the job by 'taskgraph run'"
+                better = "list it in outputs=" if sees_all else "start the job with 'taskgraph run'"
                 why = "open across steps in a library whose writes are not recorded"
                 note_gap(Gap(listed([path]), why, f"Either {better}, or {remedy}"))
         for path, form in self._held.without_adapter(but=self.written):
-            why = f"open across steps in compiled code, which keeps a part of such a file ({form}) in its memory"
+            why = f"open across steps in compiled code, which buffers part of this kind of file ({form}) in memory"
             note_gap(Gap(listed([path]), why, "Open and close it within each step"))
 
     @property
@@ -342,7 +342,7 @@ class OutputFiles:
         self.written.flush()
         for one in self._held.descriptors:
             if self._recorder is not None and self._recorder.flush(one.fd) < 0:
-                why = "a std::fstream that was moved after it was opened, so its buffer is not found"
+                why = "a std::fstream that was moved after it was opened, so its buffer cannot be found"
                 note_gap(Gap(listed([one.path]), why, "Open it in its final place, or within each step"))
         self._held.flush_streams()
 
@@ -397,7 +397,7 @@ class OutputFiles:
         with recorder.phase(LOOP):
             self._hold()
         if recorder.settings.failures:
-            remedy = "Start the job in a directory that has room, or say outputs=False"
+            remedy = "Start the job in a directory with free space, or pass outputs=False"
             note_gap(Gap(HOME, "a directory that cannot be written, so output files cannot be rolled back", remedy))
         return self.mark
 
@@ -535,8 +535,11 @@ class OutputFiles:
         names = {} if is_edited else self._held.earlier_names(mark.positions, self._paired)
         names = {now: then for now, then in names.items() if then in contents or os.path.exists(then)}
         for path in names.keys() & self._held.pinned:
-            why = f"a new file in place of {listed([names.pop(path)])}, and cannot be closed to continue in that file"
-            note_gap(Gap(listed([path]), why, "Give it the same name at each start"))
+            why = (
+                f"a new file that replaces {listed([names.pop(path)])}, and it cannot be closed to switch back to "
+                "that file"
+            )
+            note_gap(Gap(listed([path]), why, "Use the same file name in every run"))
         self._held.close(mark.positions)
         with self._unrecorded():
             if self._recorder is not None and self._is_first_rank and mark.root == self._root:
@@ -571,12 +574,12 @@ class OutputFiles:
             reopened = connect_restored(moved)
             if others := [path for path, is_back in reopened.items() if not is_back and path not in stay]:
                 self.report.warn(
-                    f"a step had left {listed(others)} open, which was not rolled back: writes continue at its end"
+                    f"a step left {listed(others)} open, and it was not rolled back: new writes are appended to it"
                 )
             if unopened := self._held.not_open_again(mark.positions, names) - reopened.keys():
                 self.report.warn(
-                    f"a step had left {listed(unopened)} open: if a later step opens it again, that may empty it. "
-                    "Open it before the loop, under the same name at each start, or it may differ"
+                    f"a step left {listed(unopened)} open: if a later step opens it again, it may be truncated. Open "
+                    "it before the loop, under the same name in every run"
                 )
             self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
@@ -679,7 +682,7 @@ class OutputFiles:
         with suppress(OSError):
             if ChangeLogs(start).copies():
                 start.rename(place := stash.place(Path(self._root, start.name)))
-                self.report.warn(f"what the setup code has removed or overwritten is in {shown(place)}")
+                self.report.warn(f"files that the setup code removed or overwrote are kept in {shown(place)}")
             else:
                 shutil.rmtree(start)
 
@@ -716,7 +719,7 @@ class OutputFiles:
         """Say what becomes of the files that the setup code has destroyed, as the job fails on its way."""
         with self._unrecorded(), suppress(OSError):
             if self._is_first_rank and ChangeLogs(self._places.start).copies():
-                way_back.leave_to_resume("the job has not reached its saved step")
+                way_back.leave_to_resume("the job did not reach its saved step")
 
     def leave(self) -> None:
         """Note how this process leaves its files, since the job has stopped."""

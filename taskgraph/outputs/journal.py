@@ -494,5 +494,5 @@ def _why_failed(undoer: Undoer, step: Change) -> str:
     except OSError as error:
         if error.errno in NO_ROOM and step.phase == START:  # the work of the job waits in the plan until there is room
             raise
-        return f"undoing has failed: {error.strerror}"
+        return f"the rollback failed: {error.strerror}"
     return ""

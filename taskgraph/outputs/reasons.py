@@ -16,19 +16,22 @@ TEMPORARY = "they were there before the job, in a temporary or system directory;
 
 # They are not as the job has left them.
 MISSING = "they were missing at a resume: somebody has moved, compressed or removed them"
-SHORTER = "they are shorter than the job has left them: they were edited, or a lost host had not written them out"
-MARKER = "they are empty, and the job has failed again after an undo took them away; steps that look for them may skip"
+SHORTER = "they are shorter than the job left them: they were edited, or a lost host had not flushed them"
+MARKER = (
+    "they are empty, and the job failed again after a rollback removed them; steps that check for them may skip their "
+    "work"
+)
 
 # The journal does not have the way back.
 LOST = "the journal has no copy of their old content: that needs room on the disk, and within outputs_limit_mb="
 UNRECORDED = "the journal could not record a change to them, as on a full disk"
-EXCHANGED = "they have swapped their names, which is not undone"
+EXCHANGED = "their names were swapped, which cannot be undone"
 BEYOND = "the journal does not reach back to this checkpoint"
 REWOUND = "a rewind has taken them back beyond this checkpoint, and the steps in between do not write them again"
 DAMAGED = "the journal is damaged"
-LARGE_TEMPORARY = "they are temporary, and too large or too many for a snapshot; make them in the working directory"
+LARGE_TEMPORARY = "they are temporary, and too large or too many for a snapshot; create them in the working directory"
 NO_JOURNAL = "the journal is missing"
-UNSEEN = "their changes were not seen, since the library of the journal was not loaded into the ranks"
+UNSEEN = "their changes were not recorded, because the journal's library was not loaded into the ranks"
 
 WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
 """Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
@@ -38,6 +41,8 @@ REPEATED = "the setup code has removed or overwritten them again; their old cont
 
 # Found while the job runs.
 PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"
-THREAD = "a thread writes them, and has not written again all that was undone: it may belong to earlier steps"
+THREAD = (
+    "a thread writes them, and has not rewritten everything that was rolled back: that data may belong to earlier steps"
+)
 SECOND_START = "a second start of this job has overwritten or removed them; their old content is in undone/"
 UNSYNCED = "they could not be synced to the disk for a checkpoint"

@@ -99,7 +99,7 @@ class FileRecorder:
     def follow(self, rules: bytes) -> None:
         """Follow the paths of a `scope`."""
         if len(rules) > len(self.settings.scope):
-            raise UsageError("outputs= has too many paths: name their directories instead")
+            raise UsageError("outputs= has too many paths: list their directories instead")
         ctypes.memmove(self.settings.scope, rules, len(rules))
 
     def follow_children(self) -> None:

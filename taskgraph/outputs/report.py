@@ -94,7 +94,7 @@ def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
         kept = f"; the removed content is in {shown(stash)}" if stash.exists() else ""
         made = (one.path for one in plan.steps if one.kind == "new" and one.phase != START and not one.offset)
         markers = [path for path in made if path not in gone and newest[path] == "new" and not plan.left.get(path)]
-        stay = f". The empty file {listed(markers)} stays, since the job has failed right after making it"
+        stay = f". The empty file {listed(markers)} was kept, because the job failed right after creating it"
         say(f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}")
     tell_of_salvage(plan.salvaged & plan.of_start, journal)
 

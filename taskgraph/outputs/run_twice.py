@@ -61,14 +61,14 @@ def why_not_twice(error: BaseException, *, is_before_loop: bool) -> str:
     place = _line_of(error)
     code = (place and place.line) or ""
     if isinstance(error, FileNotFoundError) and _TAKES_AWAY.search(code):
-        remedy = "check first that the file is there, or give missing_ok=True"
+        remedy = "check first that the file exists, or pass missing_ok=True"
     elif isinstance(error, FileExistsError) or _FINDS_ITS_WORK.search(str(error)) or _FORBIDS.match(code):
-        remedy = "let it accept what is there, as exist_ok=True, dirs_exist_ok=True and the mode 'w' do"
+        remedy = "make it accept existing files, for example with exist_ok=True, dirs_exist_ok=True or mode 'w'"
     else:
         return ""
     where = "the program" if place is None else f"line {place.lineno} of {os.path.basename(place.filename)}"
     return (
-        f"{where} cannot run twice: {f'`{code}`' if code else 'it'} has raised {type(error).__name__}. The code "
+        f"{where} cannot run twice: {f'`{code}`' if code else 'it'} raised {type(error).__name__}. The code "
         f"{'before the loop' if is_before_loop else 'between the loops'} is repeated after a failure, and finds the "
         f"files of the first run: {remedy}{', or put it under `if not tg.resuming():`' * is_before_loop}"
     )

@@ -64,7 +64,7 @@ class Trimmer:
             with self._recorder.phase(PAUSED):
                 self._journal.trim(self._of_checkpoints(), recent, self._config.outputs_limit_mb << 20)
         except (CheckpointError, DamagedJournal, OSError) as error:
-            log.debug("the journal of the outputs is not trimmed: %s", error)
+            log.debug("the output journal could not be trimmed: %s", error)
         self._due = time.monotonic() + pause_after(time.thread_time(), has_store=self._config.checkpoint is not None)
 
     def _of_checkpoints(self) -> set[int]:

@@ -66,14 +66,14 @@ def go_back(
     except (DamagedJournal, OSError) as error:
         if isinstance(error, OSError) and error.errno in NO_ROOM:
             raise UsageError(
-                f"the output files cannot be rolled back: {error.strerror} in {journal.root}. Nothing is lost. Make "
-                "room there, and start the job again"
+                f"the output files cannot be rolled back: {error.strerror} in {journal.root}. Nothing is lost. Free "
+                "some space there, and start the job again"
             ) from None
         with suppress(OSError):  # they may have the only copy of what the setup code has removed
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
         say(
-            f"the journal for rolling back output files cannot be used: {error}. What it has kept is in "
+            f"the journal for rolling back output files cannot be used: {error}. The files that it saved are in "
             f"{shown(journal.stash.directory)}"
         )
         return UndoOutcome()
@@ -136,7 +136,7 @@ def undo_refused(
     try:
         plan = journal.undo_starts(places.starts(), is_named, since)
     except OSError as error:
-        leave_to_resume(f"undoing has failed: {error.strerror}")
+        leave_to_resume(f"the rollback failed: {error.strerror}")
         return {}
     if plan is None:
         leave_to_resume("an earlier undo was interrupted, or a call of tg.on_commit has appended to a file")
@@ -147,7 +147,7 @@ def undo_refused(
 
 def leave_to_resume(why: str) -> None:
     """Say why a launch that is refused does not put the files back."""
-    say(f"{why}, so the output files stay as the setup code has left them. The next resume brings them back")
+    say(f"{why}, so the output files stay as the setup code left them. The next resume will restore them")
 
 
 def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
@@ -159,8 +159,8 @@ def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
     except OSError as error:
         if not has_ended:
             say(
-                "tg.resuming() leaves the files as the failure has left them, until the loop resumes: this file system "
-                f"has no locks ({error.strerror}), so another run of the job may still write them"
+                "tg.resuming() cannot roll back the files before the loop resumes: this file system does not support "
+                f"locks ({error.strerror}), so another run of the job may still be writing them"
             )
         return has_ended
     return True

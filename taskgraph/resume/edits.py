@@ -273,9 +273,9 @@ class Merge:
             if is_changed:
                 raise Unkeepable(
                     path,
-                    f"changed by the loop, and gone from the program, while {some_of(self._shown(self._added))} would "
-                    "start from the beginning. If it has another name now, give it the old one; otherwise continue "
-                    "with resume='changed'",
+                    "changed by the loop, but no longer exists in the program, while "
+                    f"{some_of(self._shown(self._added))} would start from the beginning. If you renamed it, restore "
+                    "the old name; otherwise continue with resume='changed'",
                 )
 
     def _is_unchanged_object(self, path: str, saved: SavedState, contents: Mapping[str, Any]) -> bool:
@@ -324,13 +324,15 @@ class Merge:
 
     def _misfit(self, path: str) -> Unkeepable:
         then, now = (one.form or "a plain value" for one in (self._old[path], self._new[path]))
-        return Unkeepable(path.removesuffix(BASE), f"changed by the loop, and began as {then}, but now as {now}")
+        return Unkeepable(
+            path.removesuffix(BASE), f"changed by the loop, and its initial value was {then} but is now {now}"
+        )
 
     def _refuse_missing(self) -> None:
         if self._missing:
             gc.collect()
         for path in list(self._missing):
-            raise Unkeepable(path, "a part of the saved state, but the changed program does not make it")
+            raise Unkeepable(path, "a part of the saved state, but the changed program does not create it")
 
     # ---- what the user reads ----
 
@@ -349,7 +351,7 @@ class Merge:
 
     def _change(self, path: str) -> str:
         now, then = text_of(self._new[path]), self._old[path].text
-        return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with other values"
+        return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with different values"
 
     def _shown(self, paths: list[str]) -> list[str]:
         """Return those of some paths that lie within no other one, and only one path of each object."""

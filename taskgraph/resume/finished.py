@@ -101,7 +101,7 @@ class FinishedRun:
     def describe(self) -> str:
         """Return the message for a command that has nothing to do."""
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.manifest.written))
-        return f"job {self.store.job!r} has finished, on {when}, and does not run again: see {self.store.url}"
+        return f"job {self.store.job!r} has finished (on {when}) and does not run again: see {self.store.url}"
 
     def refusal(self, changes: Sequence[str]) -> UsageError:
         """Return the error for a command that differs."""
@@ -121,7 +121,7 @@ def _changes_of_command(
     if "directory" in launch and with_moves(launch["directory"], moves) != command_directory():
         yield f"the working directory is {command_directory()} and was {launch['directory']}"
     if [with_moves(word, moves) for word in launch["arguments"]] != arguments_of(program):
-        yield f"the command line has {arguments_of(program)} and had {launch['arguments']}"
+        yield f"the command line arguments are {arguments_of(program)} and were {launch['arguments']}"
     now = environment_of([with_moves(path, moves) for path, _ in origin["source"].values()], origin["run"], environ)
     then = launch.get("environment", now)
     for name in sorted(differing(then, now)):

@@ -191,7 +191,7 @@ class Provenance:
         place_now, *words_now = self._command
         is_elsewhere = place not in (place_now, os.getcwd())  # earlier releases have noted the second
         inputs = [f"the working directory is {place_now} and was {place}"] * is_elsewhere
-        inputs += [f"the command line has {words_now} and had {words}"] * (words != words_now)
+        inputs += [f"the command line arguments are {words_now} and were {words}"] * (words != words_now)
         files = []
         for path, digest in origin["files"].items():
             path_now = with_moves(path, moves)

@@ -59,7 +59,10 @@ def test_a_password_may_have_a_dollar_and_is_not_shown(capfd):
 
 @pytest.mark.parametrize(
     ("place", "said"),
-    [("$SCRATCH/ck", "names the variable SCRATCH, which is not set"), (Path("s3://bucket/ck"), "begins with s3://")],
+    [
+        ("$SCRATCH/ck", "refers to the variable SCRATCH, which is not set"),
+        (Path("s3://bucket/ck"), "begins with s3://"),
+    ],
 )
 def test_a_mistake_is_refused_and_nothing_is_created(here, place, said):
     made = tg.Job("job", 1, epochs=1, checkpoint=place)

@@ -271,7 +271,7 @@ def test_trouble_is_told_and_goes_when_its_cause_does(there, tmp_path, caplog):
         there.passes()
         there.hear()
     assert there.complete()
-    assert "checkpoints are written again" in caplog.text
+    assert "checkpoints are working again" in caplog.text
 
 
 def test_where_the_job_ends_there_is_no_checkpoint(there):
@@ -318,7 +318,7 @@ def test_a_program_that_protects_something_else_is_told_what(there):
     other = Replica(0, Idle(), framework, framework.close_init())
     with pytest.raises(UsageError, match=r"protects at: <f4 \(2,\), but checkpoint 5\.\S+ holds at: <f8 \(2,\)"):
         there.files[0].restore(Name(5, RUN, 0), other)
-    with pytest.raises(CheckpointDamaged, match="has no manifest any more"):
+    with pytest.raises(CheckpointDamaged, match="no longer has a manifest"):
         there.files[0].restore(Name(6, RUN, 0), other)
 
 
@@ -352,7 +352,7 @@ def test_where_a_rank_does_not_write_the_job_ends_all_the_same(there, monkeypatc
     there.run_to(7)
     there.passes()
     end(there, 0)
-    assert "THE FINAL STATE IS NOT KEPT: the files of tasks 1 were not written" in caplog.text
+    assert "THE FINAL STATE WAS NOT SAVED: the files of tasks 1 were not written" in caplog.text
     assert there.complete() == [5]
     assert there.store.finished() == {RUN}
 
@@ -387,7 +387,7 @@ def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_the_job_
     (ending,) = endings
     assert ending.status == STOPPED_EARLY
     assert (
-        "rank 1 was told to end the job: it got SIGUSR1; the checkpoint is complete" in ending.message
+        "rank 1 was asked to stop the job: it received SIGUSR1; the checkpoint is complete" in ending.message
         and ending.message.endswith("at epoch 3")
     )
     assert ending.message.endswith("at epoch 3")
@@ -422,7 +422,7 @@ def test_a_rank_with_an_error_learns_whether_its_last_boundary_is_saved(there, t
         return True
 
     said = there.all[1].save_before_error(others_work)
-    assert ("resumes from it, at epoch 3" if works else "the last state is not saved: ") in said
+    assert ("same command to resume at epoch 3" if works else "the last state was not saved: ") in said
 
 
 def test_where_epochs_are_short_the_job_stops_at_a_boundary_and_ends_with_that(there):
@@ -525,7 +525,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
     there.hear()
     there.passes(1)
     assert endings[0].status == 1
-    assert "the next run of this name starts from the beginning" in endings[0].message
+    assert "the next run starts from the beginning" in endings[0].message
 
 
 # ---- at the start ----

@@ -74,7 +74,7 @@ def test_a_store_that_stays_busy_ends_the_job_and_keeps_its_checkpoints(s3, url,
     fail_in(url, 14)
     before = objects(url)
     s3.refuses = lambda request: "SlowDown" if request.key.endswith(file) else None
-    with pytest.raises(CheckpointUnavailable, match="cannot read.*its checkpoints stay as they are"):
+    with pytest.raises(CheckpointUnavailable, match="cannot read.*its checkpoints were left untouched"):
         job(url, checkpoint_every=2, checkpoint_timeout_s=0.2).start()
     assert objects(url) == before
 

@@ -208,7 +208,7 @@ def test_other_inputs_are_an_error_that_names_them(tmp_path, right):
 
 def test_a_job_that_is_to_end_before_the_checkpoint_is_refused(tmp_path):
     newest = fail_in(tmp_path, 27)
-    with pytest.raises(tg.UsageError, match="epochs is 3, but it has already finished"):
+    with pytest.raises(tg.UsageError, match="epochs is 3, but the job has already finished"):
         job(tmp_path, epochs=3).start()
     assert complete(tmp_path)[-1] == newest
 
@@ -288,7 +288,7 @@ sys.exit(t.job({str(tmp_path)!r}, checkpoint_every={every!r}).start())
     stopped = subprocess.run([sys.executable, "-c", program], timeout=60, capture_output=True, text=True)
     assert stopped.returncode == 75, stopped
     assert re.search(
-        r"told to end the job: it got SIGUSR1; the checkpoint is complete, .* at epoch 15 ", stopped.stderr
+        r"asked to stop the job: it received SIGUSR1; the checkpoint is complete; run.* at epoch 15 ", stopped.stderr
     ), stopped
     assert job(tmp_path).start() == 0
     assert "the job goes on at epoch 15," in capfd.readouterr().err
@@ -307,4 +307,4 @@ def test_a_second_signal_ends_it(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(Node, "committed", lambda self, epoch: epoch in (3, 9) and os.kill(os.getpid(), signal.SIGTERM))
     (tmp_path / "file").touch()
     assert job(tmp_path / "file" / "store", resume="never").start() == 1
-    assert "its last state could not be written, and the next run of this name starts" in capfd.readouterr().err
+    assert "its last state could not be written, and the next run starts" in capfd.readouterr().err

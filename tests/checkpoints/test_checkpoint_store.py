@@ -219,7 +219,7 @@ def test_the_command_lists_verifies_and_shows(url):
     assert [(row[0], row.split(str(RUN))[0].split()[-1]) for row in rows] == [(" ", "4."), ("*", "8."), (" ", "12.")]
     assert "incomplete" in rows[2]
     status, output = taskgraph("verify", url)
-    assert (status, output.count("all right")) == (0, 2)
+    assert (status, output.count("all intact")) == (0, 2)
     assert taskgraph("verify", url, f"12.{RUN}.0") == (1, f"job 12.{RUN}.0: incomplete: it has no manifest\n")
     status, output = taskgraph("show", url, f"8.{RUN}.0", "--job", "job")
     assert status == 0

@@ -147,7 +147,7 @@ def test_where_all_copies_of_a_task_are_lost_the_same_run_goes_back_to_the_check
     faults = "; ".join(str(kill_host(number, epoch=27)) for number in (1, 2))  # tasks 1 and 2, and all their copies
     done = job.run(ranks=4, ranks_per_host=1, faults=faults, pause_s=0.02)
     found = re.search(
-        r"made from checkpoint (\d+)\..*what was committed after that is undone; epoch (\d+) is", done.stderr
+        r"restored from checkpoint (\d+)\..*work committed after that point is rolled back; epoch (\d+) is", done.stderr
     )
     assert found, done
     assert found[1] == found[2]
@@ -185,7 +185,7 @@ def test_a_signal_at_a_rank_ends_the_job_with_a_checkpoint_and_less_than_an_epoc
     running.wait_for_line(f"epoch {2 if pause_s == 1.0 else 5}$")
     os.kill(running.ranks()[1], number)
     done = running.finish(LIMIT_S)
-    assert re.search(r"taskgraph: rank 1 was told to end the job: it got SIG.*\(status 75\)", done.stderr), done
+    assert re.search(r"taskgraph: rank 1 was asked to stop the job: it received SIG.*\(status 75\)", done.stderr), done
     assert "result" not in done.stdout
     begun = max(int(epoch) for epoch in re.findall(r" epoch (\d+)$", done.stdout, re.MULTILINE))
     again = job.run(**options)
@@ -206,7 +206,7 @@ def test_a_root_that_dies_while_the_job_is_about_to_stop_is_replaced_and_the_job
     time.sleep(after_s)
     os.kill(ranks[0], signal.SIGKILL)
     done = running.finish(LIMIT_S)
-    assert "rank 1 was told to end the job: it got SIGUSR1" in done.stderr, done
+    assert "rank 1 was asked to stop the job: it received SIGUSR1" in done.stderr, done
     assert "result" not in done.stdout
     again = job.run(**options)
     assert went_on_at(again) is not None, again

@@ -197,7 +197,7 @@ def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(f
     built = []
     folds(1, 2, stop=2, data=int)
     assert folds(2, data=lambda fold: built.append(fold) or fold) == [5]
-    assert "is changed by init, which taskgraph has called a second time" in caplog.text
+    assert "is changed by init, which taskgraph called a second time" in caplog.text
 
 
 def test_the_digests_that_releases_have_stored_stay_the_same():

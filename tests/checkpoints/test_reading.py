@@ -139,7 +139,7 @@ def test_export_writes_npz_and_safetensors(finished, tmp_path):
         assert list(arrays["half"]) == [2, 2, 2]
     assert command("export", url, tmp_path / "model.safetensors", "model").exit_code == 0
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(model.state_dict()), rtol=0, atol=0)
-    assert "let its name end in .npz or .safetensors" in command("export", url, tmp_path / "a.csv").output
+    assert "the name must end in .npz or .safetensors" in command("export", url, tmp_path / "a.csv").output
     assert "no value modl" in command("export", url, tmp_path / "a.npz", "modl").output
 
 

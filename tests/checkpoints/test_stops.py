@@ -44,7 +44,7 @@ def waiting_pid(job):
 
 
 def step_named(done):
-    return int(re.findall(r"resumes from it, at step (\d+)", done.stderr)[-1])
+    return int(re.findall(r"same command to resume at step (\d+)", done.stderr)[-1])
 
 
 def assert_resumes_at(step, folder):
@@ -57,7 +57,7 @@ def assert_resumes_at(step, folder):
 def test_a_signal_in_a_long_step_saves_the_last_boundary_at_once_and_then_the_next(launcher, tmp_path):
     with started(launcher, tmp_path, "long step") as job:
         os.kill(waiting_pid(job), signal.SIGUSR1)
-        job.wait_for_line("is complete, .* The job waits up to")
+        job.wait_for_line("is complete; run.* The job will wait up to")
         (tmp_path / "go").touch()
         done = job.finish(LIMIT_S)
     assert done.status == STOPPED_EARLY, done
@@ -104,7 +104,7 @@ def test_ctrl_c_in_a_terminal_loses_no_step(tmp_path):
     with started("taskgraph run", tmp_path, "long step") as job:
         waiting_pid(job)
         os.killpg(job.pid, signal.SIGINT)
-        job.wait_for_line("The job waits up to")
+        job.wait_for_line("The job will wait up to")
         (tmp_path / "go").touch()
         done = job.finish(LIMIT_S)
     assert done.status == STOPPED_EARLY, done
@@ -118,7 +118,7 @@ def test_sigterm_to_all_processes_at_once_loses_no_step(tmp_path):
         for process in processes(job.marker):
             with suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGTERM)
-        job.wait_for_line("The job waits up to")
+        job.wait_for_line("The job will wait up to")
         (tmp_path / "go").touch()
         done = job.finish(LIMIT_S)
     assert done.status == STOPPED_EARLY, done
@@ -141,11 +141,11 @@ def test_an_error_saves_the_last_snapshot_and_the_mended_program_goes_on_from_it
 def test_a_function_without_steps_is_said_to_be_unprotected_and_to_ignore_the_signal(launcher, tmp_path):
     with started(launcher, tmp_path, "range") as job:
         os.kill(waiting_pid(job), signal.SIGUSR1)
-        job.wait_for_line("it got SIGUSR1, but the function has not reached a loop over comm.steps")
+        job.wait_for_line("it received SIGUSR1, but the function has not reached a loop over comm.steps")
         (tmp_path / "go").touch()
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
-    assert done.stderr.count("add has ended without a loop over comm.steps, so it was not protected") == 1
+    assert done.stderr.count("add ended without a loop over comm.steps, so it was not protected") == 1
 
 
 @pytest.mark.soak_except(0)

@@ -156,7 +156,7 @@ def test_check_leaves_a_table_to_which_another_program_adds_a_row(tmp_path):
     """
     command = [sys.executable, "-m", "taskgraph", "check", write(tmp_path, source)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT_S)
-    assert f"not as they were: table ({reasons.DISTURBED})" in done.stderr
+    assert f"could not be restored: table ({reasons.DISTURBED})" in done.stderr
     assert "other" in (tmp_path / "table").read_text().split()
     assert not (tmp_path / "own").exists()
 
@@ -482,7 +482,7 @@ def test_without_locks_a_program_that_asks_whether_it_resumes_is_told_that_its_f
     fcntl.lockf = lockf
     tg.resuming()"""
     done = resumed(failed_in_step_5(tmp_path, "        append('log', step)", before, ranks=None), ranks=None)
-    assert "this file system has no locks" in done.stderr
+    assert "this file system does not support locks" in done.stderr
     assert (tmp_path / "log").read_text() == lines(*range(8))
 
 

@@ -188,7 +188,7 @@ def test_a_refused_run_undoes_nothing_and_the_next_one_brings_back_what_it_has_r
     before = f"{CLEARS}\n    rate = sys.argv[1:] and 2"
     script = failed_in_step_5(tmp_path, f"{FRAMES}, append('log', step), bool(rate)", before, ranks=None)
     refused = run(script, "another case", ranks=None, checkpoint="saved")
-    assert (refused.status, "The next resume brings them back" in refused.stderr) == (1, True), refused
+    assert (refused.status, "The next resume will restore them" in refused.stderr) == (1, True), refused
     assert (tmp_path / "log").read_text() == lines(*range(6))
     resumed(script, ranks=None)
     assert tree(tmp_path / "frames") == {str(step): b"%d\n" % step for step in range(8)}

@@ -104,7 +104,7 @@ def test_an_hdf5_file_that_a_step_leaves_open_is_named_with_the_remedy_that_work
     """
     done = run(write(tmp_path, source), ranks=1)
     assert "NOT PROTECTED: file is an object of class h5py" in done.stderr, done
-    assert "Make it before the loop" in done.stderr
+    assert "Create it before the loop" in done.stderr
     assert "tg.register" not in done.stderr
 
 

@@ -162,4 +162,4 @@ def test_a_repeated_step_agrees_although_the_directory_has_another_name(tmp_path
             step == 17 and die_once(rank=0)
     """
     done = run(write(tmp_path, source), ranks=1, env={"PACED": ""}, checkpoint="saved", checkpoint_every=10)
-    assert done.status == 0 and "other values" not in done.stderr, done
+    assert done.status == 0 and "different values for" not in done.stderr, done

@@ -96,12 +96,12 @@ def test_a_comment_changes_nothing_and_not_the_numbers_drawn_without_a_seed(run,
         (("rate = 1", "rate = 2"), "rate", 2, "rate begins as 2, not 1"),
         (("SCALE = 1", "SCALE = 3"), "scale", 3, "global SCALE begins as 3, not 1"),
         (('"lr": 0.5', '"lr": 0.25'), "lr", 0.25, "model.options['lr'] begins as 0.25, not 0.5"),
-        (("linspace(0, 1, 5)", "linspace(0, 4, 5)"), "grid", [0, 1, 2, 3, 4], "grid begins with other values"),
-        (("linspace(0, 1, 5)", "linspace(0, 1, 3)"), "grid", [0, 0.5, 1], "grid begins with other values"),
+        (("linspace(0, 1, 5)", "linspace(0, 4, 5)"), "grid", [0, 1, 2, 3, 4], "grid begins with different values"),
+        (("linspace(0, 1, 5)", "linspace(0, 1, 3)"), "grid", [0, 0.5, 1], "grid begins with different values"),
         (("[1, 2]", "[1, 2, 3]"), "sizes", [1, 2, 3], "sizes begins as [1, 2, 3], not [1, 2]"),
         (("self.total = 0", "self.total = 0; self.calls = 7"), "calls", 7, "model.calls is new"),
         (("decay = 8.0", "decay = 3.0"), "decay", 0.125, "decay begins as 3.0, not 8.0, but the loop has changed it"),
-        (("np.zeros(3)", "np.ones(3)"), "rate", 1, "model.w begins with other values, but the loop has changed it"),
+        (("np.zeros(3)", "np.ones(3)"), "rate", 1, "model.w begins with different values, but the loop has changed it"),
     ],
 )
 def test_an_edit_applies_unless_the_loop_has_changed_the_value_and_is_listed_once(run, caplog, edit, name, value, said):
@@ -132,9 +132,18 @@ def test_what_is_gone_is_dropped(run, caplog):
 @pytest.mark.parametrize(
     ("edit", "said"),
     [
-        (("np.zeros(3)", "np.zeros(4)"), r"model.w is changed by the loop, and began as float64 \(3,\), but now as"),
-        (("decay", "damping"), "decay is changed by the loop, and gone from the program, while damping would start"),
-        ((".w ", ".weights "), "model.w is changed by the loop, and gone from the program, while model.weights"),
+        (
+            ("np.zeros(3)", "np.zeros(4)"),
+            r"model.w is changed by the loop, and its initial value was float64 \(3,\) but is now",
+        ),
+        (
+            ("decay", "damping"),
+            "decay is changed by the loop, but no longer exists in the program, while damping would start",
+        ),
+        (
+            (".w ", ".weights "),
+            "model.w is changed by the loop, but no longer exists in the program, while model.weights",
+        ),
     ],
 )
 def test_an_edit_that_would_lose_the_work_is_refused_and_the_checkpoint_stays(run, edit, said):
