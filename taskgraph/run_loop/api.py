@@ -129,14 +129,14 @@ def _number_of_tasks(config: Config) -> int:
         if launched is None or launched.size == 1:
             raise
         # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
-        log.warning("the number of tasks of the checkpoint is not known: %s", error)
+        log.warning("the number of tasks in the checkpoint is unknown: %s", error)
     attempt = SupervisedAttempt.of(config.supervised)
     if attempt is not None and attempt.number:
         return attempt.first_ranks
     if launched is None:
         return 1
     if launched.size is None:
-        raise UsageError(f"tasks=None: {launched.launcher} does not tell the number of processes: give tasks=")
+        raise UsageError(f"tasks=None: {launched.launcher} does not report the number of processes: pass tasks=")
     return launched.size
 
 
@@ -190,7 +190,7 @@ def run(
         `function` is not a function, does not take `args`, or an option is invalid; or a strict job is not protected.
     """
     if "num_tasks" in options:
-        raise UsageError(f"num_tasks={options['num_tasks']}: tg.run calls this option tasks")
+        raise UsageError(f"num_tasks={options['num_tasks']}: in tg.run, use tasks= instead")
     with ExitStack() as stack:
         program = _load(stack, function, args)
         job = _configure(program, tasks, name, options)
@@ -203,8 +203,8 @@ def run(
         raise SystemExit(status)
     if 0 in job.made and not any(task.has_looped for task in job.made.values()):
         program.report_gap(
-            f"{program.name} has ended without a loop over comm.steps, so it was not protected: a failure or a time "
-            "limit would have cost all its work. Write `for step in comm.steps(n)` in place of `range(n)`"
+            f"{program.name} ended without a loop over comm.steps, so it was not protected: a failure or a time limit "
+            "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`"
         )
     return job.made[0].result if 0 in job.made else None
 
@@ -229,7 +229,7 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
     if job.config.checkpoint is not None and name is None and job.config.check is None:
-        raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by it")
+        raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by that name")
     if tasks is None or job.config.checkpoint is not None:  # options from the environment are known only now
         job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)
     if job.config.checkpoint is not None and options.get("inputs") is None:

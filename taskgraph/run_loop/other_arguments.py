@@ -43,8 +43,8 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
     differ = "; ".join(differences_[:3])
     if constants := [one for one in differences_ if one.startswith("global ")]:
         log.warning(
-            "the job resumes from a checkpoint with other values: %s. What the loop has changed stays as it was made "
-            "from the old ones",
+            "the job resumes from a checkpoint that was written with different values: %s. Variables that the loop "
+            "has changed keep the results computed from the old values",
             "; ".join(constants),
         )
     names = [name for name, number in new.variables.items() if old.variables.get(name, number) != number]
@@ -63,8 +63,8 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
         if copy is None and restored.get(name) != new.variables[name]:
             raise Unkeepable(
                 name,
-                "set before the loop, but outside of the function, and starts differently with other arguments: "
-                f"{differ}. Make it within the function",
+                "set before the loop, but outside of the function, and its initial value differs with the new "
+                f"arguments: {differ}. Create it inside the function",
             )
         if copy is None:
             continue
@@ -73,7 +73,9 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
         elif new.variables[name][1] != form:
             parts = _parts_to_replace(name, old.objects, new.objects, objects)
             if not parts:
-                raise Unkeepable(name, f"changed by the loop, and starts differently with other arguments: {differ}")
+                raise Unkeepable(
+                    name, f"changed by the loop, and its initial value differs with the new arguments: {differ}"
+                )
             state.fill_parts(copy, parts)
     state.assign_copies(new_values)
 

@@ -101,8 +101,7 @@ class Program:
         plain = getattr(function, "__func__", function)
         if not isinstance(plain, types.FunctionType):
             raise UsageError(
-                f"function is of type {type(function).__name__}, and not a plain function: use def, and pass arguments "
-                "in args"
+                f"function must be a plain function, not {type(function).__name__}: use def, and pass arguments in args"
             )
         self.function = plain
         add_package_of(plain)
@@ -110,7 +109,7 @@ class Program:
         try:
             self._bound = signature.bind(None, *args, **keywords)
         except TypeError as error:
-            raise UsageError(f"args={args!r} do not fit {function.__name__}{signature}: {error}") from None
+            raise UsageError(f"args={args!r} do not match {function.__name__}{signature}: {error}") from None
         self._bound.apply_defaults()
         self._owner = getattr(function, "__self__", None)
         self.data_outside: dict[str, int] = {}
@@ -157,9 +156,9 @@ class Program:
         """Warn once of each object outside of the function that a failure would reset."""
         for one in objects:
             self.report_gap(
-                f"{one} cannot be copied. The tasks of a process share it, and a task that moves finds that of another "
-                "process: the loop must not change it. Say how to keep it by tg.register, or by tg.scratch that "
-                "the result does not depend on it",
+                f"{one} cannot be copied. The tasks of a process share it, and a task that moves gets another "
+                "process's object: the loop must not change it. Use tg.register to define how it is saved, or "
+                "tg.scratch if the result does not depend on it",
                 topic=one,
             )
 
@@ -184,9 +183,9 @@ class Program:
         if new := [one for one in paths if f"time in {one}" not in self._warned_of]:
             self._warned_of.update(f"time in {one}" for one in new)
             log.warning(
-                "the checkpoint has restored a timestamp of an earlier run in %s, so subtracting it from the clock "
-                "does not give the running time: add up the durations of the steps instead, and stop before a time "
-                "limit by SIGUSR1",
+                "the checkpoint restored a timestamp of an earlier run in %s, so subtracting it from the clock does "
+                "not give the running time: add up the durations of the steps instead, and use SIGUSR1 to stop before "
+                "a time limit",
                 listed(new),
             )
 
@@ -195,9 +194,9 @@ class Program:
         for thread in threading.enumerate():
             if thread not in self._threads and runs_program(thread):
                 self.report_gap(
-                    f"the thread {thread.name} runs across steps. A failure loses its variables, and it begins again: "
-                    "if the result depends on it, join it in each step, or use a concurrent.futures.Executor, whose "
-                    "results are kept",
+                    f"the thread {thread.name} runs across steps. After a failure it restarts and loses its "
+                    "variables: if the result depends on it, join it in each step, or use a "
+                    "concurrent.futures.Executor, whose results are kept",
                     topic="threads",
                 )
 
@@ -207,7 +206,7 @@ class Program:
             self._warned_of.add("difference")
             log.warning(
                 "the steps that were repeated after the failure differ from their first run: %s. Unless this depends "
-                "on the time, the result may differ from that of a run without failures: look for a state that "
+                "on the time, the result may differ from that of a run without failures: look for state that "
                 "taskgraph cannot see, such as random numbers within a compiled library, and set it in each step",
                 difference,
             )
@@ -297,6 +296,6 @@ def _copies(values: dict[str, object], private: PrivateValues) -> list[Any]:
             copies.append(copy.deepcopy(one, shared))
         except Exception as error:
             raise UsageError(
-                f"{name} cannot be copied for each task ({type(error).__name__}: {error}): make it in the function"
+                f"{name} cannot be copied for each task ({type(error).__name__}: {error}): create it in the function"
             ) from error
     return copies

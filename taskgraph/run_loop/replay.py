@@ -256,18 +256,20 @@ def _check_program(steps: TaskSteps, mark: Mark) -> None:
     """
     now, step = steps.count.steps, mark.step
     if steps.name != mark.loop:
-        raise UsageError(f"the program is at {steps.name}, and the checkpoint at {mark.loop}{_CHANGED}")
+        raise UsageError(f"the program is at {steps.name}, but the checkpoint was written at {mark.loop}{_CHANGED}")
     if now != mark.steps and (step is None or (now is not None and now < step)):
         at = "over" if step is None else f"at step {step}"
-        raise UsageError(f"{steps.name} has {now} steps, and was {at} in the checkpoint, with {mark.steps}{_CHANGED}")
+        raise UsageError(
+            f"{steps.name} has {now} steps, but in the checkpoint it had {mark.steps} and was {at}{_CHANGED}"
+        )
 
 
 _CHANGED = "; if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _ENDED = (
-    "task {} has ended before it reached the loop in which it was saved: the setup code is repeated after a "
-    "failure, and must do the same each time, even though the loop's output files now exist"
+    "task {} ended before it reached the loop in which it was saved: the setup code is repeated after a failure, and "
+    "must do the same each time, even though the loop's output files now exist"
 )
 _OTHERWISE = (
-    "task {} received {} values before its loop than in the first run: the setup code is repeated after a "
-    "failure, and must make the same calls of comm"
+    "task {} received {} values before its loop than in the first run: the setup code is repeated after a failure, and "
+    "must make the same calls to comm"
 )

@@ -112,7 +112,9 @@ class Runner:
         self._start_again(TaskState(random_state.first(config.seed, task_id)))
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("comm, its requests and its files belong to one task: leave them out, as by __getstate__")
+        raise TypeError(
+            "comm, its requests and its files belong to one task: exclude them, for example with __getstate__"
+        )
 
     def _start_again(self, then: TaskState) -> None:
         """Let the function start again, and go back to a snapshot."""
@@ -216,7 +218,7 @@ class Runner:
         try:
             dumps(self.result)
         except Exception as error:
-            lost = f"the result of task {self.id} is lost if this process dies"
+            lost = f"the result of task {self.id} will be lost if this process dies"
             self._program.report_gap(f"{lost}, as it cannot be copied: {error}")
             return False
         return True
@@ -521,7 +523,7 @@ class Runner:
             self._claim(nbytes + growth.possible, is_certain=False)
         except UsageError as error:
             if self._claims_again:
-                log.warning("the job will end if its loop changes all its large arrays: %s", error)
+                log.warning("the job will fail if its loop changes all its large arrays: %s", error)
 
     def _claim(self, nbytes: int, *, is_certain: bool = True) -> None:
         large_state.claim(self._parts.memory, nbytes, self._config, len(set(self.hosts)), is_certain=is_certain)

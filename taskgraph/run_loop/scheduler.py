@@ -44,7 +44,7 @@ PATIENCE_S = 10.0
 """Time without a boundary after which a task that prevents it is reported, in seconds."""
 
 _OUTSIDE = ", outside of a loop over comm.steps. Use comm.steps there too"
-_WITHIN_A_STEP = ", while others have stopped before a step. Let each step of this loop begin with the receive"
+_WITHIN_A_STEP = ", while others have stopped before a step. Move the receive to the start of each step of this loop"
 
 log = logging.getLogger(__name__)
 
@@ -585,8 +585,8 @@ class Scheduler:
             if message is not None:
                 self._messenger.runs(task.id)
                 raise GraphError(
-                    f"task {message.source} called {describe_tag(message.tag)}, and task {task.id} has ended without "
-                    "this call: all tasks have to call the same collectives, with the same root"
+                    f"task {message.source} called {describe_tag(message.tag)}, but task {task.id} ended without this "
+                    "call: all tasks have to call the same collectives, with the same root"
                 )
 
     def _warn(self) -> None:

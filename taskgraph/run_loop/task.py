@@ -100,8 +100,8 @@ class LoopTask(Runner, Task):
             if task.id == running and task.mailbox.has_news:
                 return f"task {task.id} {task.computes()}"
         waiting = [f"task {task.id} {task.waits_for()}" for task in tasks if not task.mailbox.has_news]
-        more = f"; {len(waiting) - 1} more of its tasks wait" if len(waiting) > 1 else ""
-        return waiting[0] + more if waiting else "its tasks wait for other ranks"
+        more = f"; {len(waiting) - 1} more of its tasks are waiting" if len(waiting) > 1 else ""
+        return waiting[0] + more if waiting else "its tasks are waiting for other ranks"
 
     def _save(self) -> list[Large]:
         if not self.thread.ident and not self.thread.is_done:  # the function has not started again yet

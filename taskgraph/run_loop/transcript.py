@@ -104,7 +104,7 @@ class Transcript:
         if not names:
             return difference
         self._end_here()
-        return f"has another value in {listed(names)}"
+        return f"has a different value in {listed(names)}"
 
     def stop_before_step(self, variables: Callable[[], Variables]) -> None:
         """Note the variables of a task that a failure has stopped at the start of a step."""
@@ -122,8 +122,8 @@ class Transcript:
             return None
         self._end_here()
         if first.event is not entry.event:
-            return "makes other calls of comm"
-        return "sends another value" if entry.event is TranscriptEvent.SEND else None
+            return "makes different calls to comm"
+        return "sends a different value" if entry.event is TranscriptEvent.SEND else None
 
     def _end_here(self) -> None:
         """Forget what has followed the first time. It says nothing about this run."""

@@ -95,7 +95,7 @@ class TurnThread:
             if where is not None:
                 raise UsageError(
                     f"{where} waits for a lock that another task of this process holds, and that task waits for a "
-                    "message: make the lock within the function, or release it before you send or receive"
+                    "message: create the lock inside the function, or release it before you send or receive"
                 )
         self._runs = False
         error, self._error = self._error, None
@@ -158,8 +158,8 @@ class TurnThread:
         """
         if threading.get_ident() != self._ident:
             raise UsageError(
-                "comm was called in another thread than the function of the program, after its end, or by a function "
-                "that was given to comm.on_commit: let the function itself call comm"
+                "comm was called from another thread, after the task's function returned, or from a comm.on_commit "
+                "callback: call it only from the task's function"
             )
         if self.is_interrupted:
             self.is_interrupted = False

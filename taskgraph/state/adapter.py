@@ -29,7 +29,7 @@ from taskgraph.state.origin import imported, own_work
 ENTRY_POINTS = "taskgraph.adapters"
 """The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
 
-USE_STEPS = "To keep the communicators of MPI and of libraries, write `for step in tg.steps(n)` without tg.run"
+USE_STEPS = "To use the communicators of MPI or of a library, write `for step in tg.steps(n)` without tg.run"
 """Ends each refusal of a program for its communicator."""
 
 
@@ -508,8 +508,8 @@ def _load(library: str, adapter: str) -> None:
                 found()
     except Exception as error:
         raise UsageError(
-            f"the adapter {adapter} for {library} has failed with {type(error).__name__}: {error}. Update or remove "
-            "the package that it belongs to"
+            f"the adapter {adapter} for {library} failed with {type(error).__name__}: {error}. Update or remove the "
+            "package that it belongs to"
         ) from error
     finally:
         _loading.pop()

@@ -12,7 +12,7 @@ from taskgraph.state.excerpts import Excerpts, changed, excerpts_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.origin import is_of_program
 
-_REMEDY = "Let it be an attribute of the model too. If the result does not depend on it, give it to tg.scratch"
+_REMEDY = "Make it an attribute of the model too. If the result does not depend on it, pass it to tg.scratch"
 
 
 class IfPossible:

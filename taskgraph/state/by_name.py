@@ -96,7 +96,7 @@ class NotKept:
     def _refuse(self, *arguments: Any, **keywords: Any) -> NoReturn:
         """Raise an error that says what to do."""
         raise UsageError(
-            f"{self._name} was lost in a failure, because the function itself does not read it: give it to the library "
+            f"{self._name} was lost in a failure, because the function itself does not read it: pass it to the library "
             f"as an argument, or read it in the loop, as in {self._name} = {self._name}"
         )
 

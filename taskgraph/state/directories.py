@@ -117,7 +117,7 @@ def _together(call: Callable[[], object]) -> None:
         ranks[0].any(True)
         raise
     if ranks[0].any(False):
-        raise UsageError("write= or read= of a collective adapter has failed on another rank")
+        raise UsageError("write= or read= of a collective adapter failed on another rank")
 
 
 @contextmanager

@@ -146,7 +146,9 @@ class Enclosed:
             del self._unsaved[path]
             cls = type(self.found[path][0])
             yield Gap(
-                path, f"an object of class {full_name(cls)} without a pickle, which steps change", how_to_register(cls)
+                path,
+                f"an object of class {full_name(cls)} that the steps change, but that cannot be pickled",
+                how_to_register(cls),
             )
 
 

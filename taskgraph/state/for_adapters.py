@@ -129,7 +129,7 @@ def declare(
         The arguments are inconsistent.
     """
     if not isinstance(classes, str) and (isinstance(classes, type) or not callable(classes)):
-        raise UsageError(f"declare({classes!r:.60}): give the name of the class with its module: 'package.Class'")
+        raise UsageError(f"declare({classes!r:.60}): pass the class name with its module, as in 'package.Class'")
     kinds = {
         "handle=True": handle and SCRATCH,
         "constant=True": constant and AS_IT_IS,
@@ -137,12 +137,10 @@ def declare(
     }
     given = {name: one for name, one in (kinds | {"kind=": kind}).items() if isinstance(one, Kind)}
     if kind is not None and "kind=" not in given:
-        raise UsageError(
-            f"declare({classes!r:.60}): kind={kind!r:.60} is not an instance of a subclass of Kind: make one"
-        )
+        raise UsageError(f"declare({classes!r:.60}): kind={kind!r:.60} must be an instance of a subclass of Kind")
     for both in ([*given], ["reduce=", "reduce_state="] * bool(reduce and reduce_state)):
         if len(both) > 1:
-            raise UsageError(f"declare({classes!r:.60}): give {both[0]} or {both[1]}, not both")
+            raise UsageError(f"declare({classes!r:.60}): pass {both[0]} or {both[1]}, not both")
 
     def reduce_either(obj: object, is_state: bool) -> Reduced | None:
         return reduce(obj) if reduce else reduce_state(obj) if reduce_state and is_state else None
@@ -341,15 +339,15 @@ def require(tested: str, obj: object, *names: str) -> None:
         if not hasattr(obj, name):
             cls = obj if isinstance(obj, type) else type(obj)
             raise UsageError(
-                f"the adapter of taskgraph needs {cls.__name__}.{name}, which this version lacks: it was tested "
-                f"with {tested}"
+                f"taskgraph's adapter needs {cls.__name__}.{name}, which this version of the library lacks: it was "
+                f"tested with {tested}"
             )
 
 
 def replace_function(name: str, make: Callable[[Any], Any]) -> None:
     """Replace a function or a method of an imported library, given its full name, by ``make(original)``."""
     if imported(name) is None:
-        raise UsageError(f"replace_function({name!r}): there is none: import its module first, or correct the name")
+        raise UsageError(f"replace_function({name!r}): no such function: import its module first, or correct the name")
     patches.add(patches.When.IMPORT, name, make)
     patches.apply(patches.When.IMPORT, {})
 

@@ -104,9 +104,12 @@ def split(axis: int = 0, *, ghosts: int = 0) -> Split:
     try:
         rule = Split(operator.index(axis), operator.index(ghosts))
     except TypeError:
-        raise UsageError(f"tg.split({axis!r}, ghosts={ghosts!r}): give two integers") from None
+        raise UsageError(f"tg.split({axis!r}, ghosts={ghosts!r}): axis and ghosts must be integers") from None
     if rule.ghosts < 0:
-        raise UsageError(f"tg.split({axis!r}, ghosts={ghosts!r}): give the number of layers on each side, at least 0")
+        raise UsageError(
+            f"tg.split({axis!r}, ghosts={ghosts!r}): ghosts is the number of layers on each side, and must be at "
+            "least 0"
+        )
     return rule
 
 
@@ -115,7 +118,7 @@ def checked_rules(rules: Mapping[Any, Any]) -> dict[str, Rule]:
     checked: dict[str, Rule] = {}
     for path, given in rules.items():
         if not isinstance(path, str):
-            raise UsageError(f"other_ranks= has a key of type {type(path).__name__}: give the name of the variable")
+            raise UsageError(f"other_ranks= has a key of type {type(path).__name__}: use the name of the variable")
         rule: Any = " ".join(given.lower().replace("_", " ").split()) if isinstance(given, str) else given
         if rule is split:
             raise UsageError(f"other_ranks={{{path!r}: tg.split}}: call it, as in tg.split(0)")

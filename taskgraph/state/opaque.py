@@ -53,7 +53,7 @@ def opaque_among(found: Found) -> Iterator[Gap]:
         if found[path][1] is OBJECT:  # the others hold state beside their pointer, so they are never scratch
             parts.setdefault(type(top), {}).setdefault(type(value), path)
     for cls, (path, *others) in tops.items():
-        more = f" So are {len(others)} more of its class." if others else ""
+        more = f" The same applies to {len(others)} more of its class." if others else ""
         why = f"an object of class {full_name(cls)} with memory in compiled code, which taskgraph cannot save"
         remedy = how_to_mend(cls, parts[cls]) if cls in parts else how_to_save(cls)
         yield Gap(path, why, f"{more} {remedy}".lstrip())

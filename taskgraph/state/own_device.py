@@ -39,11 +39,13 @@ def device(library: str | None = None) -> Any:
     load_adapters()
     imported = sorted(libraries.select_device)
     if library is None and len(imported) > 1 and not _selected:
-        raise UsageError(f"{' and '.join(imported)} each have devices: choose by tg.device({imported[-1]!r}) first")
+        raise UsageError(
+            f"{' and '.join(imported)} each have devices: choose one with tg.device({imported[-1]!r}) first"
+        )
     library = next(iter(_selected or imported), None) if library is None else library
     if library is None or library not in imported:
         raise UsageError(
-            f"tg.device({'' if library is None else repr(library)}) needs a library with devices, and the program has "
+            f"tg.device({'' if library is None else repr(library)}) needs a library with devices, but the program has "
             f"imported {' and '.join(imported) or 'none'}: import the one that you use first"
         )
     _selected[library] = libraries.select_device[library](_adopted.get(library, local_rank_in(os.environ)))

@@ -149,14 +149,15 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if id(cell) in self.paths or name not in around:
                 continue
-            where = f"{function.__name__} in line {code.co_firstlineno} was made in the loop and"
+            where = f"{function.__name__} in line {code.co_firstlineno} was defined in the loop and"
             if name in assigned(code):
                 raise CannotCopy(
-                    f"{where} assigns {name}, a variable around it: make it before the loop. {TEACH_HOLDER}"
+                    f"{where} assigns {name}, a variable of an enclosing function: define it before the loop. "
+                    f"{TEACH_HOLDER}"
                 )
             if around[name]:
                 raise CannotCopy(
-                    f"{where} reads {name}, which the loop assigns again: give it the value as a default argument, "
+                    f"{where} reads {name}, which the loop reassigns: bind the value as a default argument, "
                     f"{name}={name}. {TEACH_HOLDER}"
                 )
 
@@ -282,7 +283,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if cls not in self.types:
             self.types.add(cls)
             if is_copied_as_another_class(value):
-                raise pickle.PicklingError(f"its copies are of another class than this {cls.__name__}")
+                raise pickle.PicklingError(f"a copy of this {cls.__name__} would have a different class")
         if _is_special(cls):
             return self._reduce_special(value, is_state)
         if made := reduce_constant(value) or self._reduce_object(value):

@@ -143,7 +143,7 @@ def register(
     packages = (covers,) if isinstance(covers, str) else tuple(covers)
     if write or read or collective:
         if save or restore or make or scratch:
-            raise UsageError(f"{call}: write= and read= take the place of save=, restore=, make= and scratch=")
+            raise UsageError(f"{call}: write= and read= cannot be combined with save=, restore=, make= or scratch=")
         _check(call, "write(obj, directory)", write, 2, is_needed=True)
         _check(call, "read(obj, directory)", read, 2, is_needed=True)
         give(cls, _in_directory(name, write, read, collective)._replace(covers=packages), steps_only=steps_only)
@@ -157,7 +157,7 @@ def _in_directory(name: str, write: Any, read: Any, is_collective: bool) -> Adap
     def refuse_new(value: object, is_state: bool) -> None:
         if is_state:
             raise CannotCopy(
-                f"the loop has made this {name}, so read= has no object to restore: make it before the loop"
+                f"this {name} was created in the loop, so read= has no object to restore: create it before the loop"
             )
 
     kind = InSharedDirectory if is_collective else InDirectory
@@ -168,7 +168,7 @@ def _in_directory(name: str, write: Any, read: Any, is_collective: bool) -> Adap
 def _by_state(cls: type | str, name: str, save: Any, restore: Any, make: Any, scratch: bool) -> Adapter:
     call = f"tg.register({name})"
     if scratch and (save or restore):
-        raise UsageError(f"{call}: scratch=True saves nothing: leave it out, or leave out save= and restore=")
+        raise UsageError(f"{call}: scratch=True saves nothing: remove it, or remove save= and restore=")
     if not scratch and (save is None or (restore is None and make is None)):
         raise UsageError(f"{call} needs save= and restore=, or save= and make=, or write= and read=, or scratch=True")
     _check(call, "save(obj)", save, 1)
@@ -234,11 +234,14 @@ def scratch(obj: T) -> T:
     >>> timers = tg.scratch({})  # doctest: +SKIP
     """
     if isinstance(obj, type):
-        raise UsageError(f"tg.scratch({obj.__name__}) takes an object: write tg.register({obj.__name__}, scratch=True)")
+        raise UsageError(
+            f"tg.scratch({obj.__name__}) takes an instance, not a class: write tg.register({obj.__name__}, "
+            "scratch=True)"
+        )
     if isinstance(obj, (*ATOMS, tuple, frozenset)):
         raise UsageError(
-            f"tg.scratch({obj!r:.60}): a {type(obj).__name__} is kept with the variable that has it: put it into a "
-            "dictionary, and give that to tg.scratch"
+            f"tg.scratch({obj!r:.60}): a {type(obj).__name__} is immutable, and is always saved with its variable: put "
+            "it into a dictionary, and pass that to tg.scratch"
         )
     mark_as_scratch(obj)
     return obj
@@ -259,7 +262,9 @@ def _name_of(cls: object) -> str:
     """Return the name of what `register` was given, if it may be a class that can be registered."""
     if isinstance(cls, str):
         if not re.fullmatch(r"\w+(\.[\w<>]+)+", cls):
-            raise UsageError(f"tg.register({cls!r}): give the class, or its name with its module: 'package.Class'")
+            raise UsageError(
+                f"tg.register({cls!r}): pass the class, or its name with its module, as in 'package.Class'"
+            )
         module = cls.rpartition(".")[0]
         if isinstance(found := imported(cls), type):
             _name_of(found)
@@ -267,10 +272,13 @@ def _name_of(cls: object) -> str:
             raise UsageError(f"tg.register({cls!r}): {module} has no such class: correct the name")
         return cls
     if not isinstance(cls, type):
-        raise UsageError(f"tg.register({cls!r:.60}) takes a class or its name: give it {type(cls).__name__}")
+        raise UsageError(
+            f"tg.register({cls!r:.60}) takes a class or its name, not an instance: pass {type(cls).__name__}"
+        )
     if cls in (object, list, tuple, dict, set, frozenset, np.ndarray) or issubclass(cls, ATOMS):
         raise UsageError(
-            f"tg.register({cls.__name__}): taskgraph keeps these itself. To leave out a single object, use tg.scratch"
+            f"tg.register({cls.__name__}): taskgraph already saves objects of this class. To exclude a single object, "
+            "use tg.scratch"
         )
     return cls.__name__
 
@@ -292,13 +300,15 @@ def _check(call: str, form: str, function: Any, num_arguments: int, *, is_needed
         return
     keyword = form.partition("(")[0]
     if not callable(function):
-        raise UsageError(f"{call}: {keyword}={function!r:.60} is not a function: give one that is called as {form}")
+        raise UsageError(f"{call}: {keyword}={function!r:.60} is not a function: pass one that can be called as {form}")
     if _is_placeholder(function):
         _refuse_placeholder(call, keyword)
     try:
         inspect.signature(function).bind(*[None] * num_arguments)
     except TypeError as error:
-        raise UsageError(f"{call}: {keyword}= is called as {form}, and does not take that: {error}") from None
+        raise UsageError(
+            f"{call}: {keyword}= is called as {form}, but does not accept these arguments: {error}"
+        ) from None
     except ValueError:  # a compiled function need not have a signature
         pass
 
@@ -323,7 +333,7 @@ def _call(keyword: str, name: str, function: Callable[..., T], *arguments: objec
     try:
         return function(*arguments)
     except Exception as error:
-        raise UsageError(f"{keyword}= of {name} has raised {type(error).__name__}: {error}") from error
+        raise UsageError(f"{keyword}= of {name} raised {type(error).__name__}: {error}") from error
 
 
 class _Registered(Kind):
@@ -344,7 +354,7 @@ class _Registered(Kind):
         try:
             return dumps(state)
         except Exception as error:
-            raise UsageError(f"save= of {self._name} has returned what cannot be pickled: {error}") from error
+            raise UsageError(f"save= of {self._name} returned a value that cannot be pickled: {error}") from error
 
     def fill(self, value: Any, content: Any) -> None:
         _call("restore", self._name, self._restore, value, *(loads(content) if type(content) is bytes else content))
@@ -407,9 +417,9 @@ class _Reduce:
         has_pickle = hasattr(value, "__setstate__") or type(value).__reduce__ is not object.__reduce__
         if self.save is not None and is_state and not (self.is_of_package and has_pickle):
             raise CannotCopy(
-                f"the loop has made this {type(value).__name__}, so restore= has no object to restore: give "
-                f"tg.register({self.name}, ...) also make=, which returns a new one from a state. If save= has "
-                "returned this object, let it return arrays or bytes instead"
+                f"this {type(value).__name__} was created in the loop, so restore= has no object to restore: add make= "
+                f"to tg.register({self.name}, ...), a function that builds a new object from a state. If save= "
+                "returned this object, return arrays or bytes instead"
             )
         return None
 
@@ -421,5 +431,7 @@ def _make(cls: type | str, *state: object) -> object:
     reduce = (given(cls) or Adapter()).reduce
     if not isinstance(reduce, _Reduce) or reduce.make is None:
         name = cls if isinstance(cls, str) else cls.__name__
-        raise UsageError(f"the saved state has a {name} that the loop has made: call tg.register({name}, make=...)")
+        raise UsageError(
+            f"the saved state has a {name} that was created in the loop: call tg.register({name}, make=...)"
+        )
     return _call("make", reduce.name, reduce.make, *state)

@@ -64,9 +64,10 @@ def how_to_save(cls: type, *, is_made_in_loop: bool = False) -> str:
     if is_standard(cls):
         return f"Before the loop, write\n{by_state}"
     return (
-        "If it has restart files of its own, write before the loop (with collective=True if the ranks share them)\n"
+        "If it has its own restart files, add this before the loop (with collective=True if the ranks share them)\n"
         f"    {register}, write=lambda obj, directory: ..., read=lambda obj, directory: ...)\n"
-        f"  or, if it can return its state,\n{by_state}"
+        "  or, if it can return its state,\n"
+        f"{by_state}"
     )
 
 
@@ -90,7 +91,10 @@ def how_to_register(cls: type, *, is_made_in_loop: bool = False, has_place: bool
 def how_to_leave_out_pointer(path: str) -> str:
     """Return the remedy for a pointer that no library's object holds. Its class would excuse those of all libraries."""
     pointer = path if _EXPRESSION.fullmatch(path) else "pointer"
-    return f"if the result does not depend on the memory behind it, write where it is made\n    tg.scratch({pointer})"
+    return (
+        "if the result does not depend on the memory that it points to, add this where it is created\n"
+        f"    tg.scratch({pointer})"
+    )
 
 
 def how_to_mend(top: type, parts: dict[type, str], *, is_made_in_loop: bool = False, has_place: bool = True) -> str:

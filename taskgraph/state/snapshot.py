@@ -228,8 +228,8 @@ class LoopState:
     def _why_different(self, path: str) -> str:
         """Return why a value may not be the saved one after a restore, and what helps."""
         return (
-            "the setup code must do the same each time. If it does, a library has not restored all of its "
-            "object: keep plain values and make the object in each step, or say how to keep it by tg.register"
+            "the setup code must do the same each time. If it does, a library has not restored all of its object: keep "
+            "plain values and create the object in each step, or use tg.register to define how it is saved"
         )
 
     def differs_between_processes(self, path: str) -> bool:
@@ -343,15 +343,15 @@ class LoopState:
         if ended:
             raise RefusedPart(
                 f"an object of type {ended[0]}",
-                "only reached by weak references, or by a variable that is not read again: keep it in a list, and "
-                "remove it there when it shall end",
+                "reachable only through weak references, or through a variable that is not read again: keep it in a "
+                "list, and remove it from the list when it is no longer needed",
             )
 
     def _look_at_locks(self) -> None:
         """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
         for path, (value, kind) in self._found.items():
             if kind is LOCK and is_held(value):
-                raise Refused(path, "a lock that is held before a step: release it within the step")
+                raise Refused(path, "a lock that is held across steps: release it within the step")
 
     def _let_arrays_end(self) -> None:
         """Forget the large arrays that only this object keeps alive, as the first ``u`` of a loop with ``u = f(u)``."""
@@ -442,9 +442,9 @@ class LoopState:
             except Exception as own:
                 value = variables.get(path, self._found.get(path, (None,))[0])
                 if isinstance(own, CannotCopy):
-                    return Unkeepable(path, f"an object that cannot be kept: {own}")
+                    return Unkeepable(path, f"an object that cannot be saved: {own}")
                 instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
-                return Refused(path, f"an object that cannot be kept: {str(own).rstrip('.')}. {instead}")
+                return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
     def restore(self, state: Packed, needs_all: bool) -> None:
@@ -571,8 +571,8 @@ def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) ->
         return kind.borrow(value) if may_borrow else kind.content(value)
     except Exception as error:
         if kind.is_given:
-            raise Unkeepable(path, f"an object that cannot be kept: {error}") from error
-        raise Refused(path, f"an object that cannot be kept now: {error}. {INSTEAD}") from error
+            raise Unkeepable(path, f"an object that cannot be saved: {error}") from error
+        raise Refused(path, f"an object that cannot be saved now: {error}. {INSTEAD}") from error
 
 
 def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:

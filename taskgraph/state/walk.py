@@ -60,17 +60,17 @@ LONGEST_PATH = 400
 """Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""
 
 INSTEAD = (
-    "Make it within each step. If it has no state that changes, each step may get it from a function with "
+    "Create it within each step. If it has no state that changes, each step may get it from a function with "
     "functools.cache, but no variable may hold it from step to step"
 )
 """What to write instead of an object that cannot be kept."""
 
-TEACH = "Or say how to keep it by tg.register, or by tg.scratch that the result does not depend on what it contains"
+TEACH = "Or use tg.register to define how it is saved, or tg.scratch if the result does not depend on its contents"
 """Ends each refusal of an object."""
 
 TEACH_HOLDER = (
-    "Or hold it in an object that is made before the loop, and say how to keep that by tg.register, or by tg.scratch "
-    "that the result does not depend on what it contains"
+    "Or store it in an object that is created before the loop. Use tg.register to define how that object is saved, or "
+    "tg.scratch if the result does not depend on its contents"
 )
 """Ends the refusal of what neither of the two takes by itself, such as a number or a function."""
 
@@ -257,7 +257,7 @@ def _kind_at(path: str, value: object) -> Kind | None:
     try:
         return kind_of(value)
     except Exception as error:  # of its own `__reduce_ex__`
-        raise Refused(path, f"an object that cannot be kept: {error}. {INSTEAD}") from None
+        raise Refused(path, f"an object that cannot be saved: {error}. {INSTEAD}") from None
 
 
 def _kind_outside(path: str, value: object) -> Kind:
@@ -347,8 +347,8 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
     for number in numbers.keys() & seen.keys():
         raise MadeWithId(
             numbers[number],
-            "made with the id() of an object, which changes after a failure: use the object, or give it a number. If "
-            "a library does this, make its objects within each step",
+            "based on the id() of an object, which changes after a failure: use the object, or give it a number. If a "
+            "library does this, create its objects within each step",
         )
 
 
@@ -370,7 +370,7 @@ def refuse(path: str, value: object) -> None:
     if isinstance(value, queue.Queue) and any(map(runs_program, threading.enumerate())):
         raise Refused(
             path,
-            "a queue, and a thread that may use it is running, which would begin again after a failure: use a "
+            "a queue that a running thread may be using, and the thread would restart after a failure: use a "
             "concurrent.futures.Executor, whose results are kept",
         )
     is_on_disk = is_file(type(value)) and not isinstance(value, io.StringIO | io.BytesIO)
@@ -379,7 +379,7 @@ def refuse(path: str, value: object) -> None:
     if type(value).__module__ == "multiprocessing.shared_memory":
         raise Refused(
             path,
-            "shared memory, which a restart would not find again: use a NumPy array, or make it within each step",
+            "shared memory, which would not survive a restart: use a NumPy array, or create it within each step",
         )
     if is_on_disk and is_for_steps() and can_be_reopened(value):
         return

@@ -53,10 +53,12 @@ class _Process:
     def session_for(self, frame: types.FrameType, options: Mapping[str, Any]) -> Session:
         """Return the session. Start it if this is the first loop."""
         if self.session is None and is_job_running():
-            raise UsageError("tg.steps is used within tg.run or a Job: there the loop is `for step in comm.steps(n)`")
+            raise UsageError(
+                "tg.steps cannot be used within tg.run or a Job: in tg.run, write `for step in comm.steps(n)`"
+            )
         if threading.current_thread() is not threading.main_thread():
             raise UsageError(
-                f"tg.steps is used in the thread {threading.current_thread().name}: use it in the main thread"
+                f"tg.steps was called in the thread {threading.current_thread().name}: use it in the main thread"
             )
         add_package_of(function_in(frame))
         if self.session is None:
@@ -64,17 +66,21 @@ class _Process:
         assert self.session is not None
         for option, value in options.items():
             if option not in self.options or _comparable(self.options[option]) != _comparable(value):
-                raise UsageError(f"{option}={value!r}: the first loop over tg.steps starts the job: give options there")
+                raise UsageError(
+                    f"{option}={value!r}: the first loop over tg.steps starts the job, so pass options there"
+                )
         if self.session.is_over:
-            raise UsageError("tg.steps is used after its job has ended: let the SystemExit of a loop end the program")
+            raise UsageError(
+                "tg.steps was called after its job had ended: do not catch the SystemExit that a loop raises"
+            )
         return self.session
 
     def _start(self, frame: types.FrameType, options: Mapping[str, Any]) -> None:
         job = StepsJob(options, number_of_ranks())
         if self.asked is not None and self.asked[0] != identity_of(job.config):
             raise UsageError(
-                f"tg.resuming() has looked for the checkpoint and the job {self.asked[0]}, and tg.steps has "
-                f"{identity_of(job.config)}: give both the same name= and checkpoint="
+                f"tg.resuming() used the checkpoint location and job name {self.asked[0]}, but tg.steps uses "
+                f"{identity_of(job.config)}: pass the same name= and checkpoint= to both"
             )
         self.files.configure(with_absolute_place(job.config))  # they look at the store later, and a step may chdir
         self.files.begin_loop()  # before the engine opens files of its own
@@ -199,11 +205,11 @@ def steps(*what: Any, keep: Iterable[object] | None = None, scratch: Iterable[st
 def _checked(keep: object, scratch: Iterable[str]) -> list[str]:
     """Raise `UsageError` unless a loop can run with these arguments. Return the names of `scratch`."""
     if not isinstance(keep, list | tuple | None):
-        raise UsageError(f"keep= is a {type(keep).__name__}, and not a list of objects: write keep=[u]")
+        raise UsageError(f"keep= must be a list of objects, not {type(keep).__name__}: write keep=[u]")
     names = [scratch] if isinstance(scratch, str) else list(scratch)
     for one in names:
         if not isinstance(one, str):
-            raise UsageError(f"scratch= has a {type(one).__name__}, and takes the names of variables: scratch=['pid']")
+            raise UsageError(f"scratch= takes the names of variables, not {type(one).__name__}: write scratch=['pid']")
     require_loops()
     return names
 
@@ -218,7 +224,7 @@ def _source(what: Sequence[Any]) -> Iterable[Any] | None:
     except TypeError:
         if len(what) == 1 and (isinstance(what[0], Iterable) or hasattr(what[0], "__getitem__")):
             return what[0]  # type: ignore[no-any-return]
-    raise UsageError(f"tg.steps({', '.join(map(repr, what))}): give the integers that range takes, or one iterable")
+    raise UsageError(f"tg.steps({', '.join(map(repr, what))}): pass integers as for range, or one iterable")
 
 
 class _Marker:
@@ -302,11 +308,11 @@ def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterabl
 
 _protected = weakref.WeakValueDictionary[int, object]()
 _UNKNOWN = """\
-tg.protect does not know how an object of class {name} makes its steps. Write a loop over tg.steps that makes one at a \
-time, or teach it:
+tg.protect does not know how an object of class {name} runs its steps. Write a loop over tg.steps that runs one at a \
+time, or register an adapter:
 
     def protect(obj, steps):
-        def run(n):                     # in place of the method that makes n steps
+        def run(n):                     # replaces the method that runs n steps
             with steps(n) as marker:
                 for step in marker:     # or call next(marker) from a callback, between two steps
                     ...
@@ -353,6 +359,6 @@ def on_commit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> 
     if _process.session is not None:
         _process.session.on_commit(function, args, kwargs)
     elif is_job_running():
-        raise UsageError("tg.on_commit is used within tg.run or a Job: there it is comm.on_commit or ctx.on_commit")
+        raise UsageError("tg.on_commit cannot be used within tg.run or a Job: use comm.on_commit or ctx.on_commit")
     else:
         _process.calls.append((function, args, kwargs))

@@ -43,7 +43,7 @@ def fail(engine: Engine, config: Config, status: int, *, is_repeated: bool) -> N
     if fault is not None:
         raise Interrupted(error)
     why = is_repeated and why_not_twice(error, is_before_loop=False)
-    raise ProgramFailed(why or f"the program has ended with {type(error).__name__}")
+    raise ProgramFailed(why or f"the program ended with {type(error).__name__}")
 
 
 def _note_devices() -> None:

@@ -23,7 +23,7 @@ from taskgraph.state.snapshot import Found
 from taskgraph.state.walk import MadeWithId, Refused, Rules, Unkeepable, walk
 
 _CHANGED = (
-    "made with the id() of an object, which changes after a failure, and a step has changed it: use the object as the "
+    "based on the id() of an object, which changes after a failure, and a step has changed it: use the object as the "
     "key, or give it a number"
 )
 

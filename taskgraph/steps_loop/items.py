@@ -26,7 +26,10 @@ from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_G
 from taskgraph.state.walk import Unkeepable, reach
 
 _END = object()
-SAME_ITEMS = "Give the loop a list, as with sorted(), or draw its items with a seed and from nothing that steps change"
+SAME_ITEMS = (
+    "Loop over a list, for example from sorted(), or generate the items with a fixed seed and independently of "
+    "anything that the steps change"
+)
 
 
 class Items:
@@ -155,7 +158,7 @@ class Items:
                 kind.fill(one, generators[path])
         self._start, items = place, iter(self._source)
         if step and (drawn := sum(1 for _ in self.stride(items, step))) < step:
-            raise UsageError(f"the loop was at step {step}, and has only {drawn} items now. {SAME_ITEMS}")
+            raise UsageError(f"the loop was at step {step}, but has only {drawn} items now. {SAME_ITEMS}")
         return items
 
     def _generators(self) -> Iterator[tuple[str, Any, Kind]]:
@@ -202,7 +205,8 @@ class _Listed(_Indexed):
     def align(self, place: bytes) -> None:
         if loads(place) != loads(self.place()):
             raise UsageError(
-                "the list of the loop begins with a different item than in the first run: give it all items"
+                "the loop's list begins with a different item than in the first run: pass the complete list, including "
+                "the items that are done"
             )
 
     def resume(self, step: int, place: bytes) -> Iterator[Any]:
@@ -223,7 +227,7 @@ class _Numbers(_Indexed):
     def align(self, place: bytes) -> None:
         start, by = loads(place)
         if by != self._source.step:
-            raise UsageError(f"the loop counts by {self._source.step}, and was saved when it counted by {by}")
+            raise UsageError(f"the loop has a step size of {self._source.step}, but was saved with a step size of {by}")
         self._source = range(start, self._source.stop, by)
         self.length = len(self._source)
 
@@ -358,7 +362,7 @@ class _Redrawn(Items):
         if not isinstance(loads(place), tuple):  # an earlier release has saved the state
             return _Stateful(self._source).resume(step, place)
         if step:
-            say(f"the loop draws {step} items again, because {self._why}")
+            say(f"the loop reads {step} items again, because {self._why}")
         return super().resume(step, place)
 
 
@@ -371,7 +375,7 @@ def _of_adapter(source: Iterable[Any]) -> Items | None:
     except TaskgraphError:
         raise
     except Exception as error:  # these answers only make a resume faster
-        why = f"the adapter of their library has failed with {error!r}"
+        why = f"the adapter of their library failed with {error!r}"
     return _Redrawn(source, why) if why else None
 
 

@@ -58,7 +58,7 @@ class StepsJob(BaseJob):
         if isinstance(other_ranks := options.get("other_ranks"), Mapping):
             self.rules, options["other_ranks"] = checked_rules(other_ranks), True
         elif not isinstance(other_ranks, int | str | None):
-            raise UsageError(f"other_ranks={other_ranks!r:.60}: give True, or rules such as {{'u': tg.split(0)}}")
+            raise UsageError(f"other_ranks={other_ranks!r:.60}: pass True, or rules such as {{'u': tg.split(0)}}")
         name = options.pop("name", None) or from_environment("name", os.environ) or _name_of_script()
         super().__init__(name, ranks, **options)
         config = self.config
@@ -121,7 +121,7 @@ def number_of_ranks() -> int:
     if ranks == 1 and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
         raise UsageError(
             f"WORLD_SIZE={os.environ['WORLD_SIZE']}, but no MPI launcher has started these processes, so taskgraph "
-            f"cannot connect them: use 'taskgraph run --torch -n {os.environ['WORLD_SIZE']}' in place of torchrun"
+            f"cannot connect them: use 'taskgraph run --torch -n {os.environ['WORLD_SIZE']}' instead of torchrun"
         )
     return ranks
 
@@ -136,9 +136,9 @@ def _refuse_spawned(*, is_launched: bool) -> socket.socket | None:
         if claim is not None or "RANK" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
             return claim
     raise UsageError(
-        "tg.steps is used in processes that multiprocessing has started, as by mp.spawn, and taskgraph cannot start "
-        "these again. Call their function directly, as worker(int(os.environ['RANK'])), and start the ranks by "
-        "'taskgraph run --torch -n N', which sets RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
+        "tg.steps is used in processes started by multiprocessing (such as mp.spawn), which taskgraph cannot restart. "
+        "Call their function directly, as worker(int(os.environ['RANK'])), and start the ranks with 'taskgraph run "
+        "--torch -n N', which sets RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
     )
 
 

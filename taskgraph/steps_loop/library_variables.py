@@ -254,7 +254,7 @@ def _gap(path: str, value: object) -> Gap:
     if functions is not None:
         line = f'tg.register_global("{path}", {functions})'
         save = f"Before the loop, import {path.partition('.')[0]} and write\n    {line}\n "
-    remedy = f'{save} or, if the result does not depend on it, give the loop scratch=["{path}"]'
+    remedy = f'{save} or, if the result does not depend on it, pass scratch=["{path}"] to the loop'
     return Gap(path, "a variable of a library that the steps change, and a resume would reset it", remedy)
 
 

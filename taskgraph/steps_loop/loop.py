@@ -48,15 +48,15 @@ from taskgraph.steps_loop.working_directory import WorkingDirectory
 from taskgraph.tasks.framework import LARGE_STATE
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
-_SAVED_ITEMS = "the loop in line {line} has other items than in the first run, and continues with the saved ones"
+_SAVED_ITEMS = "the loop in line {line} has different items than in the first run, and continues with the saved ones"
 _MANY, _MUCH = 10, 256 << 20
 """So many runs of one loop get a warning, or two whose copies have so many bytes."""
 _EACH_A_COPY = (
     "the loop in line {line} is started repeatedly, and each of its runs keeps a copy of the state. If it is inside "
     "another loop, use tg.steps for that one too"
 )
-_INSTEAD = "Or make such an object within each step, or give a single one to tg.scratch"
-_KEEP = "Or list all that has to be saved, in keep=[...]"
+_INSTEAD = "Or create such objects within each step, or exclude a single one with tg.scratch"
+_KEEP = "Or list everything that must be saved in keep=[...]"
 
 log = logging.getLogger(__name__)
 
@@ -310,13 +310,15 @@ class Loop:
     def _resume(self, mark: Mark) -> Iterator[Any] | None:
         """Restore the state of a mark, and return the items from its step on."""
         if mark.loop != self._name:
-            raise UsageError(f"the program is at {self._name}, and was saved at {mark.loop}; {_AFRESH}")
+            raise UsageError(f"the program is at {self._name}, but was saved at {mark.loop}; {_AFRESH}")
         if (other_ranks := self._session.other_ranks) is not None:
             mark = other_ranks.with_position(mark, self._items)
         now = self.count.steps = self._items.length
         if now != mark.steps and (mark.step is None or (now is not None and now < mark.step)):
             at = "over" if mark.step is None else f"at step {mark.step}"
-            raise UsageError(f"{self._name} has {now} steps, and was {at} with {mark.steps}; {_AFRESH}")
+            raise UsageError(
+                f"{self._name} has {now} steps, but when it was saved it had {mark.steps} and was {at}; {_AFRESH}"
+            )
         edit = self._session.state.edit
         is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
         has_iterator = bool(mark.iterator) and self._state.iterator is not None and not (is_other or other_ranks)
@@ -342,10 +344,10 @@ class Loop:
         """Say what follows if the items were drawn again, up to the step of a mark."""
         subject = f"the items of the loop in line {self._line}"
         if self._start_of_items and self._session.meetings.rank == 0:
-            log.warning("%s were not saved, so their generator has made the first %d again", subject, mark.step)
+            log.warning("%s were not saved, so their generator was run again for the first %d", subject, mark.step)
         is_same = any(is_same_item(mark.last_item, now) for now in (self._items.last, self._items.last_as_saved))
         if mark.last_item and self._items.last and not is_same:
-            why = f"drawn again, and item {mark.step} differs from the first run's"
+            why = f"not reproducible: after the resume, item {mark.step} differs from the first run's"
             note_gap(Gap(f"the sequence of {subject}", why, SAME_ITEMS))
 
     def _restore(self, mark: Mark, moves: Sequence[Relocation]) -> Mark:
@@ -476,7 +478,7 @@ class Loop:
         cause, effect = error.__context__, "so the steps are no longer saved"
         if isinstance(cause, Refused) and (causes := self._state.causes(has_begun=True)):
             return [
-                Gap(one.path, f"{one.why}, made by a step, {effect}", one.remedy, is_lossy=False)
+                Gap(one.path, f"{one.why}, created by a step, {effect}", one.remedy, is_lossy=False)
                 if one.remedy
                 else Gap(one.path, f"impossible to save, {effect}", str(one), is_lossy=False)
                 for one in causes

@@ -151,7 +151,7 @@ class Meetings:
         """Raise `UsageError` if a rank has begun more steps without this meeting. It may wait for us in a library."""
         for rank, line in zip(self._ranks, self._lines, strict=True):
             if line[_STEPS] > self.counter[0] and line[_MEETINGS] < self.counter[_MEETINGS]:
-                raise UsageError(f"rank {self.rank} is {place}, and rank {rank} has continued with more steps: {RULE}")
+                raise UsageError(f"rank {self.rank} is {place}, but rank {rank} has continued with more steps: {RULE}")
 
     def _refuse_mismatch(self, place: str) -> None:
         assert self._communicator is not None
@@ -159,7 +159,7 @@ class Meetings:
         places = np.empty(self._communicator.size, own.dtype)
         self._engine.wait(self._communicator.Iallgather(own.view(np.uint8), places.view(np.uint8)).Test)
         other = int(np.argmax(places != places[0]))
-        raise UsageError(f"rank 0 is {places[0]}, and rank {other} is {places[other]}: {RULE}")
+        raise UsageError(f"rank 0 is {places[0]}, but rank {other} is {places[other]}: {RULE}")
 
 
 def meet_after_job(ranks: int, place: str, number: int) -> int:
@@ -205,6 +205,6 @@ class AllRanks(Ranks):
         for name, content in (one for part in parts for one in part.items()):
             if found.setdefault(name, content) != content:
                 raise UsageError(
-                    f"several hosts have written a file {name}, each into its own memory: let one rank do so"
+                    f"several hosts each wrote their own copy of the file {name}: write it from only one rank"
                 )
         return found if self.is_first else {}

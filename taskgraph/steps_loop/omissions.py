@@ -29,7 +29,9 @@ from taskgraph.state.snapshot import Found
 _MOST_OF_CLASS = 4
 """The number of objects of one class that are watched. They share its pickle, and so its faults."""
 
-_COMPLETE = "Let its registration save these attributes. Give arrays that the result does not depend on to tg.scratch"
+_COMPLETE = (
+    "Save these attributes in its tg.register call. If the result does not depend on an array, pass it to tg.scratch"
+)
 
 
 @dataclass(slots=True)

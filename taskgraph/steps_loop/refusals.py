@@ -22,7 +22,7 @@ from taskgraph.state.walk import Unkeepable, refuse
 from taskgraph.steps_loop.left_out import without_place
 
 _MOST_SEARCHED = 100_000
-_BEFORE_THE_LOOP = "Make it before the loop, where a resume makes it again"
+_BEFORE_THE_LOOP = "Create it before the loop, so that a resume recreates it"
 
 
 class Culprit(NamedTuple):
@@ -76,7 +76,7 @@ def causes_in(
             path, owner = (paths[id(value)], None) if id(value) in paths else _search(value, holder, entries)
             path, value = without_swig(path, value, object_at)
             if isinstance(error, CannotCopy):
-                found[type(value)] = Culprit(path, f"an object that cannot be kept: {error}")
+                found[type(value)] = Culprit(path, f"an object that cannot be saved: {error}")
                 explained.add(type(value))
                 continue
             top_path, top = top_object(path, value, object_at)
@@ -91,7 +91,7 @@ def causes_in(
             if has_begun and (adapter := adapter_of(type(value))).is_given and adapter.kind is SCRATCH:
                 # A handle, such as an open HDF5 file, has no state that save= could return.
                 top_path, top, remedy = path, value, _BEFORE_THE_LOOP
-            lack = "without a pickle" if top is value else f"that holds {path}, which has no pickle"
+            lack = "that cannot be pickled" if top is value else f"that holds {path}, which cannot be pickled"
             found[type(top)] = Culprit(top_path, f"an object of class {full_name(type(top))} {lack}", remedy)
     return list(found.values())
 
@@ -104,14 +104,14 @@ def without_way_back(path: str, value: object, entries: Mapping[str, Entry]) -> 
     if not is_file(type(value)):
         return Unkeepable(
             path,
-            f"a scratch {name} without a pickle, in a place that the setup code does not make: "
-            f'give tg.register("{name}", scratch=True) also make=, which returns a new one',
+            f"a scratch {name} that cannot be pickled, and that the setup code does not recreate: add make= to "
+            f'tg.register("{name}", scratch=True), a function that returns a new one',
         )
     variable = re.split(r"[.\[]| of ", path.removeprefix("global "))[0] if type(owner) is not object else "its variable"
     return Unkeepable(
         path,
-        f"the open file {getattr(value, 'name', '')}, within an object that is restored as a copy. If that only writes "
-        f"output, leave it to the setup code with tg.steps(..., scratch=[{variable!r}]): the file is still rolled back",
+        f"the open file {getattr(value, 'name', '')}, within an object that is restored as a copy. If that object "
+        f"only writes output, exclude it with tg.steps(..., scratch=[{variable!r}]): the file is still rolled back",
     )
 
 

@@ -145,7 +145,7 @@ class RepeatedStep:
         )
         match Agreement(worst):
             case Agreement.UNKNOWN:
-                why = "the step has changed no numbers that taskgraph can read, apart from counters"
+                why = "the step changed no numbers that taskgraph can read, apart from counters"
                 self._say(f"{_NOT_COMPARED}: {why}")
                 verification.lacks(f"{step} was repeated, but {why.removeprefix('the step ')}")
             case Agreement.SAME | Agreement.ROUNDED:
@@ -156,12 +156,12 @@ class RepeatedStep:
                 verification.agreed(f"{step} was repeated and {how}")
             case Agreement.DOUBTFUL:
                 self._say(
-                    f"{step} was repeated and gave other values to {names}. The cause may be a clock, a cache, "
-                    "unwritten memory or amplified rounding errors, but also lost state"
+                    f"{step} was repeated and gave different values for {names}. The cause may be a clock, a cache, "
+                    "uninitialized memory or amplified rounding errors, but state may also have been lost"
                 )
                 verification.doubted(own.paths if own.agreement is Agreement.DOUBTFUL else ())
             case Agreement.DIFFERENT:
-                self._say(f"NOT PROTECTED: {step} was repeated and gave other values to {names}. {_ADVICE}")
+                self._say(f"NOT PROTECTED: {step} was repeated and gave different values for {names}. {_ADVICE}")
                 return names
         return None
 

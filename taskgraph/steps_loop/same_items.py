@@ -74,9 +74,9 @@ def restore_lists(items: Items, state: Variables, mark: Mark, run: Resumption) -
             has_changed = True
         elif id(source) not in state.paths or len(now) != len(then):  # else it is restored like any variable
             raise UsageError(
-                f"{_difference(now, then, mark)}. Its items cannot be restored, which needs a list with a pickle of at "
-                f"most {MOST_BYTES >> 20} MiB. Make the same list at each start, or loop over names or indices. If it "
-                "depends on files that steps change, call tg.resuming() first"
+                f"{_difference(now, then, mark)}. Its items cannot be restored, because only lists that pickle to at "
+                f"most {MOST_BYTES >> 20} MiB are saved. Build the same list in every run, or loop over names or "
+                "indices. If it depends on files that steps change, call tg.resuming() first"
             )
     return has_changed
 
@@ -93,8 +93,8 @@ def _takes_new(source: Sequence[Any], now: list[int], then: list[int], mark: Mar
         return False
     other = f", or skip {mark.step} items of the new one with resume='changed'" * (len(now) >= len(then))
     raise UsageError(
-        f"the program or its inputs have changed, and {_difference(now, then, mark)}, which is done. Continue with the "
-        f"saved list with resume='keep'{other}"
+        f"the program or its inputs have changed, and {_difference(now, then, mark)}, which was already processed. "
+        f"Continue with the saved list with resume='keep'{other}"
     )
 
 

@@ -251,8 +251,7 @@ class Variables(LoopState):
             elif not found:
                 raise UsageError(
                     f"keep[{at}] is a {type(value).__name__} that is not reachable from any variable that is read "
-                    f"later: "
-                    "give it a name, or keep the object that has it"
+                    "later: assign it to a variable, or list the object that holds it"
                 )
             for slot in found:
                 while slot.holder is None and slot.parent:
@@ -310,7 +309,7 @@ class Variables(LoopState):
 
     def _why_different(self, path: str) -> str:
         if path in self._first:
-            return "a read-only array is not saved, and the setup code has made it with other values"
+            return "a read-only array is not saved, and the setup code recreated it with different values"
         value = self._found[path][0] if path in self._found else self._variables().get(path)
         cls = type(value)
         remedy = "" if cls.__module__ in ("builtins", "numpy") else f". {how_to_save(cls)}"

@@ -69,7 +69,7 @@ class Protection:
             del GAPS[subject]
         if len(self.lossy) < len(self.gaps):
             self.gaps = {subject: self.gaps[subject] for subject in self.lossy}
-            self._say(["the job is saved again"])
+            self._say(["the job is being saved again"])
 
     def resumed(self, lost: Iterable[str]) -> None:
         """Note what the state lacks that the job has resumed from."""

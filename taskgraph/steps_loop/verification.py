@@ -100,7 +100,7 @@ class Verification:
         if self._verdict is None:
             return None
         if self._verdict == self._evidence.unseen.verdict(self.excused):  # a check would only say the same
-            return f"{self._verdict}. Compare the result with that of a run without a resume"
+            return f"{self._verdict}. Compare the result with that of an uninterrupted run"
         if self._verdict.assurance in (Assurance.NOT_VERIFIED, Assurance.IN_DOUBT):
             return f"{self._verdict}. To verify the program, run: {check_line(self.config)}"
         return str(self._verdict)

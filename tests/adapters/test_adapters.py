@@ -60,7 +60,7 @@ def test_a_booster_that_is_being_trained_is_refused():
         for _ in comm.steps(STEPS):
             booster.update()
 
-    with pytest.raises(tg.UsageError, match="booster is a booster, whose copies cannot be trained on"):
+    with pytest.raises(tg.UsageError, match="booster is a booster, whose copies cannot be trained further"):
         tg.run(program)
 
 

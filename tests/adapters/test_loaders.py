@@ -185,7 +185,7 @@ def test_a_data_set_that_changes_as_it_is_read_is_read_again(tmp_path):
     say(comm.gather(seen))
     """
     done = survives(tmp_path, DATA + loop, "step 11")
-    assert "loads 11 batches again, because it changes its pool" in done.stderr
+    assert "loads 11 batches again, because its pool" in done.stderr
 
 
 class Decoding(torch.utils.data.Dataset):
@@ -281,7 +281,10 @@ STREAM = """
 @pytest.mark.parametrize("items", ["stream", "StatefulDataLoader(stream, batch_size=2)"])
 def test_a_shuffled_stream_loses_no_example(tmp_path, items):
     done = survives(tmp_path, DATA + STREAM.replace("ITEMS", items), "step 20")
-    assert "draws 20 items again, because the state_dict of a shuffled stream lacks its buffer" in done.stderr
+    assert (
+        "reads 20 items again, because the state_dict of a shuffled stream does not include its shuffle buffer"
+        in done.stderr
+    )
 
 
 @pytest.mark.soak

@@ -84,10 +84,10 @@ def test_an_adapter_says_what_it_cannot_do(tmp_path):
 @pytest.mark.parametrize(
     ("classes", "options", "text"),
     [
-        (dict, {"handle": True}, "give the name of the class"),
+        (dict, {"handle": True}, "pass the class"),
         ("a.B", {"handle": True, "constant": True}, "handle=True or constant=True, not both"),
         ("a.B", {"reduce": tuple, "reduce_state": tuple}, "reduce= or reduce_state=, not both"),
-        ("a.B", {"kind": tg.adapters.Kind}, "is not an instance of a subclass of Kind"),
+        ("a.B", {"kind": tg.adapters.Kind}, "must be an instance of a subclass of Kind"),
     ],
 )
 def test_a_wrong_declaration_is_refused(classes, options, text):

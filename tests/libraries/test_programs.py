@@ -174,7 +174,7 @@ def test_a_repeated_step_finds_the_coefficient_that_fipy_lets_lag_behind(tmp_pat
     options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=0 step=17", "env": ENV}
     done = run(script_in(tmp_path / "job", text), ranks=1, **options)
     assert result_in(done.stdout) != result_in(plain)
-    assert "NOT PROTECTED: step 15 was repeated and gave other values to phi.value" in done.stderr
+    assert "NOT PROTECTED: step 15 was repeated and gave different values for phi.value" in done.stderr
 
 
 def test_lammps_is_not_protected(tmp_path):

@@ -275,7 +275,7 @@ def test_the_first_request_may_be_made_within_the_call_that_waits_for_it():
 
 @pytest.mark.parametrize(
     ("name", "instead"),
-    [("Ibcast", "use Bcast, which waits"), ("Bcast_init", "call Bcast in each step"), ("Get_group", "use Split")],
+    [("Ibcast", "use Bcast, which blocks"), ("Bcast_init", "call Bcast in each step"), ("Get_group", "use Split")],
 )
 def test_a_method_that_is_missing_names_another_one(name, instead):
     with pytest.raises(NotImplementedError, match=rf"comm\.{name} is not implemented: {instead}"):
@@ -367,7 +367,7 @@ def wrong_arguments(comm, call):
         (lambda comm: comm.send(1, 7), "dest=7 is out of range: there are tasks 0 to 1"),
         (lambda comm: comm.recv(source="0"), "source='0' is out of range"),
         (lambda comm: comm.send(1, 0.5), "dest=0.5 is out of range"),
-        (lambda comm: comm.send(1, 0, tag=-3), "tag=-3 is wrong"),
+        (lambda comm: comm.send(1, 0, tag=-3), "tag=-3 is invalid"),
         (lambda comm: comm.Recv(np.zeros((4, 4))[:, 1], source=0), "not contiguous"),
         (lambda comm: comm.bcast(1, root=2), "root=2 is out of range"),
         (lambda comm: comm.grid((3, 1)), "does not fit 2 tasks"),

@@ -57,17 +57,17 @@ def test_a_buffer_has_a_part_for_each_task(buffer, parts):
 @pytest.mark.parametrize(
     ("read", "message"),
     [
-        (lambda: flat([SIX, 7], "buf"), "buf has 6 items, and not 7 from item 0 on"),
-        (lambda: flat([SIX, 3, 4, "d"], "buf"), "buf has 6 items, and not 3 from item 4 on"),
+        (lambda: flat([SIX, 7], "buf"), "buf has 6 items, so it does not contain 7 items starting at index 0"),
+        (lambda: flat([SIX, 3, 4, "d"], "buf"), "buf has 6 items, so it does not contain 3 items starting at index 4"),
         (lambda: flat([b"12345", "d"], "buf"), "not a whole number of items of type float64"),
         (lambda: flat(3.0, "buf"), "is not a buffer: use an array here, or the lower-case method"),
         (lambda: flat([1.0, 2.0, 3.0, 4.0, 5.0], "buf"), "list of 5 items: use an array"),
         (lambda: flat(SIX.reshape(2, 3)[:, 0], "buf"), "is not contiguous: send a copy of it"),
         (lambda: fill(np.zeros(6), np.arange(6), "task 1"), "sent items of type int64 for a buffer of type float64"),
         (lambda: vector(SIX, 4, "buf"), "cannot be divided evenly among 4 tasks"),
-        (lambda: vector([SIX, [1, 2]], 3, "buf"), "has counts for 2 tasks, and there are 3"),
-        (lambda: vector([SIX, [3, 3, 3]], 3, "buf"), "has 6 items, and not 3 from item 6 on"),
-        (lambda: vector([SIX, (1, 2, 3)], 3, "buf"), "give counts alone as a list"),
+        (lambda: vector([SIX, [1, 2]], 3, "buf"), "has counts for 2 tasks, but there are 3"),
+        (lambda: vector([SIX, [3, 3, 3]], 3, "buf"), "has 6 items, so it does not contain 3 items starting at index 6"),
+        (lambda: vector([SIX, (1, 2, 3)], 3, "buf"), "to pass only counts, use a list"),
     ],
 )
 def test_a_buffer_that_does_not_fit_is_refused(read, message):
@@ -115,7 +115,7 @@ def test_a_buffer_of_another_type_gets_the_same_numbers_or_plain_bytes(sent, dty
 )
 def test_a_buffer_that_would_get_other_numbers_is_refused(sent, dtype):
     buffer = np.zeros(8, dtype)
-    with pytest.raises(UsageError, match=r"task 1 sent items of type .* for a buffer of type .*: use one type"):
+    with pytest.raises(UsageError, match=r"task 1 sent items of type .* for a buffer of type .*: use the same type"):
         fill(buffer, np.ones(2, sent), "task 1")
     assert not any(buffer.tobytes())
 

@@ -96,7 +96,7 @@ def test_the_environment_may_give_the_name_and_the_number_of_tasks(tmp_path, mon
 
 
 def test_arguments_that_do_not_fit_are_refused_before_the_job_starts(tmp_path):
-    with pytest.raises(tg.UsageError, match=r"do not fit two_loops\(comm, folder, rate=1.0\): missing .* 'folder'"):
+    with pytest.raises(tg.UsageError, match=r"do not match two_loops\(comm, folder, rate=1.0\): missing .* 'folder'"):
         tg.run(two_loops, tasks=2)
 
 
@@ -135,8 +135,8 @@ with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualn
     [
         (stops_at_10, 30, sum(range(30))),
         (stops_at_10, 50, sum(range(50))),
-        (stops_at_10, 1, r"has 1 steps, and was at step \d+ in the checkpoint, with 30"),
-        (with_another_loop, 30, "the program is at loop 1 of 2 in .*, and the checkpoint at loop 1 of 1"),
+        (stops_at_10, 1, r"has 1 steps, but in the checkpoint it had 30 and was at step \d+"),
+        (with_another_loop, 30, "the program is at loop 1 of 2 in .*, but the checkpoint was written at loop 1 of 1"),
         (with_another_variable, 30, "x is .* gone .* while total would start .* from scratch with resume='never'"),
     ],
 )
@@ -249,16 +249,16 @@ def with_shared_settings(comm, folder, n, options):
         (with_object, {}, 2, (30, 30)),
         (with_schedule, {}, 3, (90, 30, 3)),
         (with_trainer, {}, 3, (30, 30, 3)),
-        (with_losses, {}, 2, r"losses is changed by the loop, and began as float64 \(20,\), but now as"),
+        (with_losses, {}, 2, r"losses is changed by the loop, and its initial value was float64 \(20,\) but is now"),
         (counts, None, 2, 60),
         (counts_by_options, None, 3, 90),
         (
             counts,
             None,
             3,
-            r"options'\].factor is 3 and was 2. .* give inputs= with the arguments that must",
+            r"options'\].factor is 3 and was 2. .* set inputs= to only the arguments that must",
         ),
-        (with_schedule, None, 2, r"inputs\['n'\] is 30 and was 20. .* give inputs="),
+        (with_schedule, None, 2, r"inputs\['n'\] is 30 and was 20. .* set inputs="),
     ],
 )
 def test_a_program_may_go_on_with_more_steps_and_other_arguments(tmp_path, program, inputs, factor, found):
@@ -327,7 +327,9 @@ def test_in_one_process_a_signal_stops_the_program_at_the_next_step_too(tmp_path
         for _ in range(2)
     ]
     assert first.returncode == 75, first
-    assert re.search(r"rank 0 was told to end the job: it got SIGTERM; the checkpoint is complete", first.stderr), first
+    assert re.search(
+        r"rank 0 was asked to stop the job: it received SIGTERM; the checkpoint is complete", first.stderr
+    ), first
     assert again.stdout.split() == [str(sum(2 * (step * 0.1) for step in range(600))), "2"], again
     lines = [line.split() for line in (tmp_path / "log1").read_text().splitlines()]
     assert [int(step) for step, _ in lines] == list(range(600))

@@ -172,9 +172,9 @@ def gives_an_open_file(comm, folder):
     [
         (one_file_for_all, "another task has .*log.txt open: give each task a file of its own"),
         (reads, "mode='r' is not"),
-        (calls_comm_later, "by a function that was given to comm.on_commit"),
-        (calls_comm_in_a_thread, "in another thread than the function"),
-        (gives_an_open_file, r"on_commit\(print\) cannot be kept until the commit: .*log.txt"),
+        (calls_comm_later, "from a comm.on_commit callback"),
+        (calls_comm_in_a_thread, "from another thread"),
+        (gives_an_open_file, r"on_commit\(print\) cannot be saved until the commit: .*log.txt"),
     ],
 )
 def test_what_cannot_be_done_once_is_refused_by_name(program, message, tmp_path):

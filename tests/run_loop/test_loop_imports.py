@@ -93,8 +93,11 @@ def run_with(tmp_path, monkeypatch):
     ("text", "error"),
     [
         ("IS_FIRST = world.rank == 0", r"comm\.rank is used in line 2 of bound_at_import during an import"),
-        ("def total(x, comm=world): pass", r"bound_at_import\.total\.__defaults__\[0\] has got the comm of one task"),
-        ("TOOLS = {'comm': world}", r"bound_at_import\.TOOLS\['comm'\] has got the comm of one task"),
+        (
+            "def total(x, comm=world): pass",
+            r"bound_at_import\.total\.__defaults__\[0\] was assigned the comm of one task",
+        ),
+        ("TOOLS = {'comm': world}", r"bound_at_import\.TOOLS\['comm'\] was assigned the comm of one task"),
     ],
 )
 def test_a_module_that_depends_on_the_comm_of_one_task_is_refused_at_its_import(run_with, text, error):

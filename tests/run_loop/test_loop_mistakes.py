@@ -59,16 +59,16 @@ def uses_a_freed_communicator(comm):
 
 
 MISTAKES = {
-    each_is_the_root: r"task \d called bcast\((root=1)?\) as its collective 1, and task \d has ended without this call",
-    only_the_root_broadcasts: r"task 0 called bcast\(\) as its collective 1, and task 1 has ended without this call",
-    the_root_does_not_gather: r"task 1 called gather\(\) as its collective 1, and task 0 has ended without this call",
+    each_is_the_root: r"task \d called bcast\((root=1)?\) as its collective number 1, but task \d ended without this",
+    only_the_root_broadcasts: r"task 0 called bcast\(\) as its collective number 1, but task 1 ended without this",
+    the_root_does_not_gather: r"task 1 called gather\(\) as its collective number 1, but task 0 ended without this",
     only_one_reduces: r"task 0 has ended; task 1 waits for task 0 in line \d+ .* at `comm.allreduce\(1\)`",
     waits_for_any: "task 0 waits for task 1 with tag 3 or task 1 with tag 4 in line",
     both_send_synchronously: r"task 0 waits for task 1 .* at `comm.ssend",
     reduces_different_sizes: "combines 3 items of type float64 with 1 of type float64",
     reduces_by_different_operations: r"called allreduce\(op=MAX\) .* allreduce\(op=MIN\)",
     sends_itself: "comm, its requests and its files belong to one task",
-    uses_a_freed_communicator: "this communicator was used after its Free",
+    uses_a_freed_communicator: "this communicator was used after Free",
 }
 
 

@@ -33,7 +33,7 @@ def test_an_object_whose_copies_are_of_another_class_is_refused(queues):
         for _ in comm.steps(STEPS):
             length = length or None
 
-    with pytest.raises(tg.UsageError, match="length is .* its copies are of another class than this Quantity"):
+    with pytest.raises(tg.UsageError, match="length is .* a copy of this Quantity would have a different class"):
         tg.run(program, tasks=1, progress="off")
 
 
@@ -143,5 +143,5 @@ def test_a_restarted_function_must_reach_its_loop_again(tmp_path):
         for step in comm.steps(STEPS):
             result.write_text(f"{step}")
 
-    with pytest.raises(tg.UsageError, match="has ended before it reached the loop in which it was"):
+    with pytest.raises(tg.UsageError, match="ended before it reached the loop in which it was"):
         tg.run(program, tasks=1, progress="off", rehearse=1)

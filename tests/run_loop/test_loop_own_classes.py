@@ -29,7 +29,7 @@ def test_an_object_that_would_end_with_a_restart_delays_the_next_boundary(caplog
         return len(near)
 
     assert tg.run(program, tasks=1, progress="off", rehearse=1) == 1
-    assert "an object of type Node is only reached by weak references" in caplog.text
+    assert "an object of type Node is reachable only through weak references" in caplog.text
 
 
 def test_a_thread_that_runs_across_steps_is_named_once(caplog):

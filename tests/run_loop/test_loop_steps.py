@@ -173,5 +173,5 @@ def zipped(comm):
 
 @pytest.mark.parametrize("program", [counted, numbered, zipped])
 def test_what_counts_the_steps_of_a_bar_is_refused(program):
-    with pytest.raises(tg.UsageError, match="what enumerate, zip, .* has counted would be lost"):
+    with pytest.raises(tg.UsageError, match="the position of an enclosing enumerate, zip, .* would be lost"):
         tg.run(program, progress="off")

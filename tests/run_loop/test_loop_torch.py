@@ -35,9 +35,9 @@ def keeps_its_workers(comm):
 @pytest.mark.parametrize(
     ("program", "why"),
     [
-        (sums_and_goes_back, r"pass on only tensor\.detach"),
-        (sums_in_place_and_goes_back, r"pass on only tensor\.detach"),
-        (keeps_its_workers, "loader._iterator is .* leave out persistent_workers=True"),
+        (sums_and_goes_back, r"keep only tensor\.detach"),
+        (sums_in_place_and_goes_back, r"keep only tensor\.detach"),
+        (keeps_its_workers, "loader._iterator is .* remove persistent_workers=True"),
     ],
 )
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # of Python 3.12, because the worker is a fork

@@ -44,11 +44,11 @@ def test_a_task_that_does_the_same_again_and_goes_on_has_no_difference(first, la
 
 def test_only_the_first_difference_counts():
     first, second = ([(Transcript.send, value)] * 3 for value in (1.0, 2.0))
-    assert differences(first, second) == ["sends another value"]
+    assert differences(first, second) == ["sends a different value"]
 
 
 def test_another_call_is_a_difference():
-    assert differences([(Transcript.send, 1)], [(Transcript.receive, 1)]) == ["makes other calls of comm"]
+    assert differences([(Transcript.send, 1)], [(Transcript.receive, 1)]) == ["makes different calls to comm"]
 
 
 @pytest.mark.parametrize("received", [(1, 2), (object(), object()), ([*range(2000), 1], [*range(2000), 2])])
@@ -70,7 +70,7 @@ def test_variables_are_compared_where_a_failure_has_stopped_the_task_and_only_th
     transcript.stop_before_step(lambda: {"w": 1, "best": 2})
     transcript.rewind()
     assert transcript.step(pytest.fail) is None
-    assert transcript.step(lambda: {"w": 1, "best": 3, "new": 4}) == "has another value in best"
+    assert transcript.step(lambda: {"w": 1, "best": 3, "new": 4}) == "has a different value in best"
 
 
 @pytest.mark.parametrize("shape", [(1024, 3), (5000, 5), (4096, 16)])
@@ -123,7 +123,7 @@ def survive(mpirun, tmp_path, name, step=5):
 )
 def test_the_line_that_sends_another_value_after_a_death_is_named(mpirun, tmp_path, name, call):
     warnings = survive(mpirun, tmp_path, name)
-    assert warnings and all("sends another value in line" in line and call in line for line in warnings)
+    assert warnings and all("sends a different value in line" in line and call in line for line in warnings)
 
 
 @pytest.mark.soak
@@ -133,7 +133,7 @@ def test_so_it_is_before_the_first_boundary(mpirun, tmp_path):
 
 def test_of_tasks_that_send_nothing_the_variable_is_named(mpirun, tmp_path):
     warnings = survive(mpirun, tmp_path, "alone")
-    assert warnings and all("has another value in total in line" in line for line in warnings)
+    assert warnings and all("has a different value in total in line" in line for line in warnings)
 
 
 @pytest.mark.soak

@@ -210,17 +210,17 @@ def shared_memory_of_processes(comm):
 @pytest.mark.parametrize(
     ("program", "message"),
     [
-        (shared_memory_of_processes, "memory is shared memory, which a restart would not find again"),
-        (digest_as_a_default, "add is an object that cannot be kept: cannot pickle"),
-        (method_of_a_connection, "insert is an object that cannot be kept: cannot pickle"),
+        (shared_memory_of_processes, "memory is shared memory, which would not survive a restart"),
+        (digest_as_a_default, "add is an object that cannot be saved: cannot pickle"),
+        (method_of_a_connection, "insert is an object that cannot be saved: cannot pickle"),
         (receives_with_a_lock, "waits for a lock that another task of this process holds"),
         (changes_a_cached_array, r"global table\(\.\.\.\) is changed by the loop"),
-        (keys_by_id, r"found is made with the id\(\) of an object"),
+        (keys_by_id, r"found is based on the id\(\) of an object"),
         (with_a_pointer, "value is "),
-        (strides, "counts by one"),
+        (strides, "has no step size"),
         (row_of_a_table, "sun is a row of a structured array"),
-        (counter_made_in_the_loop, "assigns calls, a variable around it: make it before the loop"),
-        (loads_in_a_thread, "batches is a queue, and a thread that may use it is running"),
+        (counter_made_in_the_loop, "assigns calls, a variable of an enclosing function: define it before the loop"),
+        (loads_in_a_thread, "batches is a queue that a running thread may be using"),
     ],
     ids=lambda one: getattr(one, "__name__", ""),
 )
@@ -259,7 +259,7 @@ def test_a_refusal_names_scratch_and_register_and_both_help(what, caplog, monkey
         except tg.UsageError as error:
             return None, str(error)
 
-    assert re.search("made before the loop.*tg.register.*tg.scratch", outcome(lambda holder: holder)[1])
+    assert re.search("created before the loop.*tg.register.*tg.scratch", outcome(lambda holder: holder)[1])
     assert outcome(tg.scratch) == ((36, False), "")
     monkeypatch.setattr(adapter, "_of_program", {})
     tg.register(Holder, save=lambda holder: holder.stars, restore=lambda holder, stars: np.copyto(holder.stars, stars))
@@ -296,7 +296,7 @@ def test_an_object_that_cannot_be_kept_later_on_only_delays_the_next_boundary(ca
     assert repr(tg.run(factorizes_again, tasks=3, progress="off", rehearse=1)) == repr(once)
     said = [record.message for record in caplog.records]
     assert len(said) == 3
-    assert re.fullmatch(r"task 0 cannot be saved from step 4 on, .*: lu is an object that cannot be kept: .*", said[0])
+    assert re.fullmatch(r"task 0 cannot be saved from step 4 on, .*: lu is an object that cannot be saved: .*", said[0])
 
 
 def holds_a_lock(comm):
@@ -309,4 +309,4 @@ def holds_a_lock(comm):
 @pytest.mark.slow
 def test_it_is_told_that_a_failure_would_lose_it(caplog):
     tg.run(holds_a_lock, tasks=1, progress="off", rehearse=1)
-    assert "lock is a lock that is held before a step" in caplog.text
+    assert "lock is a lock that is held across steps" in caplog.text

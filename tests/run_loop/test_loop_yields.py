@@ -36,5 +36,5 @@ def adds(comm):
 
 @pytest.mark.parametrize("program", [counts, collects, adds])
 def test_what_counts_or_collects_the_steps_of_a_generator_is_refused(program):
-    with pytest.raises(tg.UsageError, match="the caller of a generator has counted would be lost"):
+    with pytest.raises(tg.UsageError, match="generator would be lost"):
         tg.run(program, progress="off")

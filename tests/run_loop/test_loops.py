@@ -75,11 +75,11 @@ def no_number(comm):
 @pytest.mark.parametrize(
     ("program", "message"),
     [
-        (counted, "was not used as `for step in comm.steps"),
-        (enumerated, "was not used as `for step in comm.steps"),
-        (enumerated_later, "was not used as `for step in comm.steps"),
+        (counted, "must be used directly, as in `for step in comm.steps"),
+        (enumerated, "must be used directly, as in `for step in comm.steps"),
+        (enumerated_later, "must be used directly, as in `for step in comm.steps"),
         (a_file, "log is an open file"),
-        (late_binding, "reads step, which the loop assigns again: .* step=step"),
+        (late_binding, "reads step, which the loop reassigns: .* step=step"),
         (no_number, "has to be an integer"),
     ],
 )
@@ -89,7 +89,7 @@ def test_what_would_be_lost_is_refused_by_name(program, message):
 
 
 def test_the_number_of_tasks_is_called_tasks():
-    with pytest.raises(tg.UsageError, match="calls this option tasks"):
+    with pytest.raises(tg.UsageError, match="use tasks= instead"):
         tg.run(sums, num_tasks=8)
 
 
@@ -123,7 +123,7 @@ def test_each_task_has_its_own_copy_of_the_arguments():
         assert found[0].tolist() == [2 * STEPS] * 2
         assert found[1] is fixed, "a read-only array is not copied"
         assert not shared.any()
-    with pytest.raises(tg.UsageError, match=r"args\[0\] cannot be copied for each task .* make it in the function"):
+    with pytest.raises(tg.UsageError, match=r"args\[0\] cannot be copied for each task .* create it in the function"):
         tg.run(adds, args=(threading.Lock(), fixed), progress="off")
 
 
@@ -224,7 +224,7 @@ def test_a_task_without_steps_is_named_because_no_state_is_saved(monkeypatch, ca
 
 
 def test_tasks_that_call_different_collectives_are_named():
-    with pytest.raises(tg.UsageError, match=r"called bcast\(.*and task 1 allreduce|called allreduce"):
+    with pytest.raises(tg.UsageError, match=r"called bcast\(.*but task 1 called allreduce|called allreduce"):
         tg.run(other_collectives, tasks=2, progress="off")
 
 
@@ -358,7 +358,7 @@ def test_a_job_whose_result_dies_with_its_rank_does_not_succeed_in_silence(mpiru
     before, after = killed_at("commit.exiting"), killed_at("commit.ending")
     assert (before.status, sorted(before.stdout.split())) == (0, ["9", "None"]), "another rank has taken over the task"
     assert after.status == 1 and "9" not in after.stdout, after  # a rank may have left with its own None
-    assert after.stderr.count("the result is lost: rank 0 died with it when all tasks had ended") == 1
+    assert after.stderr.count("the result is lost: rank 0 died while holding it, after all tasks had finished") == 1
 
 
 FARM = """
@@ -549,7 +549,7 @@ REFUSED_BY_MPI4PY = """
 
 
 def test_where_mpi4py_refuses_comm_the_error_says_so(mpirun):
-    advice = "so no library can use it. To keep the communicators of MPI and of libraries, write `for step in tg.steps"
+    advice = "so no library can use it. To use the communicators of MPI or of a library, write `for step in tg.steps"
     assert advice in mpirun.run(REFUSED_BY_MPI4PY, ranks=1).stderr
 
 

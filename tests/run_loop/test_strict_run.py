@@ -41,7 +41,7 @@ def catches_the_error(comm):
     ("program", "reason"),
     [
         (has_no_loop, "without a loop over comm.steps"),
-        (returns_a_socket, "the result of task 0 is lost"),
+        (returns_a_socket, "the result of task 0 will be lost"),
         (keeps_a_socket, "task 0 cannot be saved from step 4"),
         (catches_the_error, "task 0 cannot be saved from step 4"),
     ],

@@ -52,5 +52,5 @@ def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path
     assert first.status == DIED, first.stderr
     second = servers[1].run(program, tmp_path, resume="require", **options)
     assert second.status == 0, second.stderr
-    assert re.search("was repeated|has changed no numbers", second.stderr), second.stderr
+    assert re.search("was repeated|changed no numbers", second.stderr), second.stderr
     assert "NOT PROTECTED" not in second.stderr, second.stderr

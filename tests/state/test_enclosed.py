@@ -96,7 +96,7 @@ def test_what_a_program_adds_to_a_registered_object_is_state_and_what_its_librar
 @pytest.mark.parametrize(
     ("maker", "call", "said"),
     [
-        ("packer", "work(b'data')", "work closure stream is an object of class zlib.Compress without a pickle, which"),
+        ("packer", "work(b'data')", "work closure stream is an object of class zlib.Compress that the steps change"),
         ("planner", "work()", "work closure plans is not saved. work closure plans[0] is an object of class select"),
     ],
 )

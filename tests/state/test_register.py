@@ -101,14 +101,14 @@ def test_without_restore_each_object_is_made_again():
 
 def test_an_object_that_the_loop_makes_needs_make():
     tg.register(Vector, save=Vector.get, restore=Vector.set)
-    with pytest.raises(tg.UsageError, match=r"vectors is .* the loop has made this Vector.*also make="):
+    with pytest.raises(tg.UsageError, match=r"vectors is .* this Vector was created in the loop.*add make="):
         run(made_in_the_loop, rehearse=True)
 
 
 @pytest.mark.parametrize("keyword", ["save", "restore"])
 def test_an_error_of_an_adapter_is_named(keyword):
     tg.register(Vector, **{"save": Vector.get, "restore": Vector.set, keyword: lambda *_: 1 / 0})
-    with pytest.raises(tg.UsageError, match=f"{keyword}= of Vector has raised ZeroDivisionError"):
+    with pytest.raises(tg.UsageError, match=f"{keyword}= of Vector raised ZeroDivisionError"):
         run(in_the_function, rehearse=True)
 
 
@@ -229,16 +229,16 @@ def test_a_refusal_names_the_ways_on(make):
         (lambda: tg.register(Vector), "needs save= and restore="),
         (lambda: tg.register(Vector, save=Vector.get), "needs save= and restore="),
         (lambda: tg.register(Vector, scratch=True, save=Vector.get), "scratch=True saves nothing"),
-        (lambda: tg.register(SHARED, scratch=True), "takes a class or its name: give it Vector"),
+        (lambda: tg.register(SHARED, scratch=True), "takes a class or its name, not an instance: pass Vector"),
         (lambda: tg.register("Vector", scratch=True), "its name with its module"),
         (lambda: tg.register("sqlite3.Conection", scratch=True), "sqlite3 has no such class"),
-        (lambda: tg.register(dict, scratch=True), "taskgraph keeps these itself"),
-        (lambda: tg.register("numpy.ndarray", scratch=True), "taskgraph keeps these itself"),
+        (lambda: tg.register(dict, scratch=True), "taskgraph already saves objects of this class"),
+        (lambda: tg.register("numpy.ndarray", scratch=True), "taskgraph already saves objects of this class"),
         (lambda: tg.register(Vector, save="get", restore=Vector.set), "save='get' is not a function"),
         (lambda: tg.register(Vector, save=Vector.get, restore=Vector.get), "is called as restore(obj, state)"),
         (lambda: tg.register_global(Vector, save=list, restore=list), "the name must be a string"),
         (lambda: tg.register_global("x", save=Vector.get, restore=list), "is called as save()"),
-        (lambda: tg.scratch(0.5), "tg.scratch(0.5): a float is kept with the variable"),
+        (lambda: tg.scratch(0.5), "tg.scratch(0.5): a float is immutable, and is always saved with its variable"),
         (lambda: tg.scratch(Vector), "tg.register(Vector, scratch=True)"),
     ],
 )
@@ -291,4 +291,4 @@ def test_a_package_offers_an_adapter_that_is_loaded_with_its_library(tmp_path):
     command = [sys.executable, "-c", textwrap.dedent(code)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.stdout == "False ['threadpoolctl']\n4\n", done.stderr
-    assert "the adapter teach:absent for wave has failed with AttributeError" in done.stderr
+    assert "the adapter teach:absent for wave failed with AttributeError" in done.stderr

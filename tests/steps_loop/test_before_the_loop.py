@@ -18,7 +18,7 @@ from tests.scripts import LIMIT_S, WITHOUT_SEGMENTS, run, start, write
 def test_an_exception_of_one_rank_ends_the_job(tmp_path, flags):
     done = run(write(tmp_path, "comm.rank and open('missing.toml')\nfor _ in tg.steps(3): pass\n"), flags=flags)
     assert done.status == 1, done
-    assert "taskgraph: rank 1 has failed before the job began: FileNotFoundError" in done.stderr
+    assert "taskgraph: rank 1 failed before the job began: FileNotFoundError" in done.stderr
 
 
 @pytest.mark.soak
@@ -78,7 +78,7 @@ def test_ranks_that_multiprocessing_has_started_get_advice(tmp_path):
         "    workers = [multiprocessing.get_context('spawn').Process(target=worker) for _ in range(2)]\n"
         "    [one.start() for one in workers], [one.join() for one in workers]\n"
     )
-    assert "as by mp.spawn" in run(script, ranks=1).stderr
+    assert "as mp.spawn" in run(script, ranks=1).stderr
 
 
 @pytest.mark.parametrize(

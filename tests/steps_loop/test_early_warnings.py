@@ -146,7 +146,7 @@ def test_what_a_resume_would_refuse_is_named_once_steps_have_made_or_changed_it(
     assert gaps.keys() == {"changed", "made[0]", "made[1]"}, first
     assert "lib.Typed that its pickle does not restore: AttributeError" in gaps["made[0]"]
     assert "inexact copy" in gaps["changed"] and "inexact copy" in gaps["made[1]"]
-    assert "a resume from it may fail" in first.stderr and "the next run of this name resumes" not in first.stderr
+    assert "a resume from it may fail" in first.stderr and "the same command to resume" not in first.stderr
     assert "AttributeError" in second.stderr
 
 
@@ -286,7 +286,7 @@ def test_a_table_keyed_by_ids_is_left_to_the_new_process_and_its_arrays_are_rest
 @pytest.mark.soak
 def test_such_a_table_is_named_if_a_step_changes_it(tmp_path):
     done = run(write(tmp_path, TABLES.replace("CHANGE", "optimizer.index[id(one)] += 1")), ranks=None)
-    assert "optimizer.index is made with the id() of an object" in done.stderr, done
+    assert "optimizer.index is based on the id() of an object" in done.stderr, done
     assert "a step has changed it" in done.stderr
 
 

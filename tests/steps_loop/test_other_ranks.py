@@ -243,7 +243,7 @@ def test_a_stop_within_the_conversion_loses_nothing(tmp_path, heat):
     source = early.rstrip(" ") + HEAT.replace("RULES", SLABS + ' | {"time_": with_stop}')
     stopped(write(tmp_path, source), 2)
     done = stopped(tmp_path / "script.py", 3)
-    first, last = map(int, re.findall(r"(?:goes on|resumes from it,) at step (\d+)", done.stderr))
+    first, last = map(int, re.findall(r"(?:goes on|same command to resume) at step (\d+)", done.stderr))
     assert last <= first + 1, done
     assert resumed(tmp_path / "script.py", 2).stdout == heat
 
@@ -344,7 +344,7 @@ def test_a_refusal_leaves_the_files_as_it_has_found_them(tmp_path, old, new, wor
     for _ in range(2):
         refused = run(script, *words, ranks=new, checkpoint="saved")
         assert refused.status == 1, refused
-        assert ("another case" if words else "{'own': ...}") in refused.stderr, refused
+        assert ("a different computation" if words else "{'own': ...}") in refused.stderr, refused
         assert (files_in(tmp_path), tree(tmp_path / "frames")) == before, refused
     kept = {one.name: one.read_bytes() for one in tmp_path.glob(".taskgraph-outputs/undone/*/*@*")}
     assert kept["settings@0"] == b"%d ranks\n" % new
@@ -421,7 +421,7 @@ def test_a_refusal_beside_a_mapped_file_says_that_the_next_resume_puts_the_files
     """
     stopped(write(tmp_path, source.replace("RULES", '{"mapped": "own"}')), 2)
     refused = resumed(tmp_path / "script.py", 1, 1)
-    assert refused.stderr.count("The next resume brings them back") == 1, refused
+    assert refused.stderr.count("The next resume will restore them") == 1, refused
     resumed(write(tmp_path, source.replace("RULES", '{"mapped": "own", "own": "own"}')), 1)
     assert (tmp_path / "log.0").read_text().split() == [*map(str, range(8))]
     assert (tmp_path / "mapped.0").read_bytes() == bytes(range(1, 9))

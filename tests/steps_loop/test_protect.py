@@ -135,7 +135,7 @@ def test_an_unknown_object_is_refused_with_the_way_to_teach_it():
     ("arguments", "error"),
     [
         ({"write": print}, "read=None is not a function"),
-        ({"write": print, "read": print, "save": print}, "take the place of save="),
+        ({"write": print, "read": print, "save": print}, "cannot be combined with save="),
         ({"protect": lambda solver: None}, r"protect= is called as protect\(obj, steps\)"),
     ],
 )

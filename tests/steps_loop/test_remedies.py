@@ -72,7 +72,9 @@ def script_in(folder, before, step, lines=()):
 def test_one_launch_names_all_parts_and_each_of_its_lines_mends_the_program(tmp_path, before, step, parts):
     said = run(script_in(tmp_path / "refused", before, step), ranks=None, env=ENV).stderr
     said = said.partition("NOT PROTECTED")[2] or said  # what a step has made is named in a warning first
-    assert re.findall(r"(\S+) is an object of class \S+ without a pickle.*write$", said, re.MULTILINE) == parts, said
+    assert re.findall(r"(\S+) is an object of class \S+ that cannot be pickled.*write$", said, re.MULTILINE) == parts, (
+        said
+    )
     for blank, filled in FILLED_IN.items():
         said = said.replace(blank, filled)
     lines = re.findall(r"^ +(tg\.register.*)$", said, re.MULTILINE)
@@ -99,5 +101,5 @@ def test_a_job_that_has_saved_no_step_speaks_of_no_survived_failure_and_no_compl
     assert killed.status == 0, killed
     assert "3 steps, all repeated after the last failure, since none had been saved" in killed.stderr
     failed = run(write(tmp_path / "failed", source), ranks=None, checkpoint="saved", env={"FAILS": ""})
-    assert "no step is saved" in failed.stderr, failed
+    assert "no step was saved" in failed.stderr, failed
     assert not re.search("survived|is complete|so far is saved", killed.stderr + failed.stderr)

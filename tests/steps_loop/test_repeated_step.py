@@ -49,7 +49,7 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
     done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
     at_once, summary, last = verdicts(done)
     assert "1 failure survived" in summary and "The result may be wrong" in summary
-    assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave other values to weights. ")
+    assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave different values for weights. ")
     assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
 
 
@@ -60,14 +60,14 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
         ("total += libc.rand() * comm.rank", r"NOT PROTECTED: .* whatever has changed total on rank 1: "),
         (
             "began = time.time(); comm.Barrier(); total += time.time() - began",
-            r"not verified, and in doubt: .* other values to total\. .* taskgraph check -n 2 \S+script.py$",
+            r"not verified, and in doubt: .* different values for total\. .* taskgraph check -n 2 \S+script.py$",
         ),
         (
             "u += 1 + 1e-15 * os.path.exists('once.')",
             r"verified: .* differs only by rounding in u, ",
         ),
         ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)$"),
-        ("total += 1", r"not verified: step 4 was repeated, but has changed no numbers"),
+        ("total += 1", r"not verified: step 4 was repeated, but changed no numbers"),
     ],
     ids=["a hidden generator", "a timer", "rounding", "a sample", "a counter"],
 )

@@ -12,24 +12,24 @@ from tests.scripts import run, write
 OF_RANKS = {
     "other lengths": (
         "for step in tg.steps(5 + comm.rank):\n    comm.Barrier()",
-        "with 5 steps, after 0 steps, and rank 1 is at the start of loop",
+        "with 5 steps, after 0 steps, but rank 1 is at the start of loop",
     ),
     "one rank breaks": (
         "loop_stride.GROWTH = 20\nfor step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break",
-        "rank 1 is at the end of the program, and rank 0 has continued with more steps",
+        "rank 1 is at the end of the program, but rank 0 has continued with more steps",
     ),
     "one rank breaks, and goes on into a collective": (
         "for step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break\ncomm.recv()",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has continued in it",
+        r"rank 1 left a loop after 4 steps in line \d+, but rank 0 has continued the loop",
     ),
     "one rank returns while the other is in its next step": (
         "loop_stride.GROWTH = 20\ndef main():\n    for step in tg.steps(50):\n        comm.Barrier()\n"
         "        if step == 3 and comm.rank: return\nmain()\ncomm.recv()",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 has continued in it",
+        r"rank 1 left a loop after 4 steps in line \d+, but rank 0 has continued the loop",
     ),
     "one rank breaks within a step": (
         "for step in tg.steps(50):\n    if step == 3 and comm.rank: break\n    comm.Allreduce(np.ones(1), np.ones(1))",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 is within the last of them",
+        r"rank 1 left a loop after 4 steps in line \d+, but rank 0 is still in the last of those steps",
     ),
     "one rank has more items": (
         "for step in tg.steps(iter(range(5 + comm.rank))):\n    pass",
@@ -47,28 +47,28 @@ UNSEEN = {
     "all hold the GIL": (
         HOLDS_GIL + "for step in tg.steps(50):\n    if step == 3 and comm.rank: break\n    if step == 3: wait()\n"
         "wait()",
-        r"rank 1 has left a loop after 4 steps in line \d+, and rank 0 is within the last of them, in line \d+ of",
+        r"rank 1 left a loop after 4 steps in line \d+, but rank 0 is still in the last of those steps, in line \d+ of",
     ),
     "a break, and a collective behind the loop": (
         "for step in tg.steps(50):\n    comm.Barrier()\n    if step == 3 and comm.rank: break\ncomm.recv()",
-        "rank 0 has continued in it",
+        "rank 0 has continued the loop",
     ),
     "the other waits before a further break": (
         "for step in tg.steps(50):\n    if step == 3 and comm.rank: break\n    error = comm.allreduce(1.0)\n"
         "    if error < 1: break\ncomm.recv()",
-        "rank 0 is within the last of them",
+        "rank 0 is still in the last of those steps",
     ),
     "an exception that the program catches": (
         "def solve(step):\n    assert step < 3 or not comm.rank\n    comm.Barrier()\n"
         "try:\n    for step in tg.steps(50):\n        solve(step)\nexcept AssertionError:\n    pass",
-        r"rank 1 has left a loop after 4 steps in line \d+ by an exception, and rank 0 is within the last of them",
+        r"rank 1 left a loop after 4 steps in line \d+ by an exception, but rank 0 is still in the last of those steps",
     ),
 }
 
 OF_PROGRAM = {
     "an object": (
         "import sqlite3\nlink = sqlite3.connect(':memory:')\nfor step in tg.steps(3):\n    say(link)",
-        ["link is an object of class sqlite3.Connection without a pickle", "tg.register", "tg.scratch", "keep=["],
+        ["link is an object of class sqlite3.Connection that cannot be pickled", "tg.register", "tg.scratch", "keep=["],
     ),
     "within tg.run": ("tg.run(lambda comm: exec('for _ in tg.steps(3): pass'))", ["within tg.run"]),
     "enumerate": ("for i, step in enumerate(tg.steps(3)):\n    pass", ["tg.steps(enumerate(loader))"]),
@@ -125,7 +125,7 @@ def test_a_program_is_refused_before_its_first_step(tmp_path, source, texts):
 
 @pytest.mark.parametrize(
     ("arguments", "keywords", "text"),
-    [((1e3,), {}, r"tg.steps\(1000.0\): give the integers"), ((3,), {"scratch": [3]}, "names of variables")],
+    [((1e3,), {}, r"tg.steps\(1000.0\): pass integers"), ((3,), {"scratch": [3]}, "names of variables")],
 )
 def test_wrong_arguments_are_named(arguments, keywords, text):
     with pytest.raises(tg.UsageError, match=text):

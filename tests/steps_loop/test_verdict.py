@@ -94,8 +94,8 @@ def test_a_stop_that_can_save_no_step_does_not_ask_to_be_queued_again(tmp_path, 
     source = PLANS.replace("BEFORE", "").replace("STEPS", "10**6")
     done = run(write(tmp_path, source), ranks=ranks, checkpoint="saved", stop_timeout_s=1, env={"JOB_STOPS": ""})
     assert done.status == 1, done
-    assert "NOT PROTECTED: basis.plan is an object of class select.poll without a pickle" in done.stderr
-    assert "could save none of its steps" in done.stderr
+    assert "NOT PROTECTED: basis.plan is an object of class select.poll that cannot be pickled" in done.stderr
+    assert "could not save any of its steps" in done.stderr
 
 
 def test_a_stop_within_a_step_ends_a_program_that_catches_every_exception(tmp_path):

@@ -126,8 +126,8 @@ class Epoch:
 
     def __init__(self, loaders: Sequence[Any], *makers: object) -> None:
         if any(getattr(getattr(one, "base_dataloader", one), "persistent_workers", False) for one in loaders):
-            why = "one with persistent workers, whose random numbers tg.protect cannot save"
-            not_protected("the loader of the trainer", why, "Leave out persistent_workers=True")
+            why = "using persistent workers, whose random numbers tg.protect cannot save"
+            not_protected("the loader of the trainer", why, "Remove persistent_workers=True")
         self._numbers = _Numbers(_owners_of_data(loaders, makers))
         owners = [one for loader in loaders for one in (loader, getattr(loader, "sampler", None))]
         found = [getattr(one, "generator", None) for one in owners]
@@ -179,7 +179,9 @@ class Epoch:
         self._set(now)
         self._numbers.restore(numbers)
         if last_batch not in (0, self.last_batch):
-            why = "drawn again, and the last one before the saved step differs from the first run's"
+            why = (
+                "not reproducible: after the resume, the last batch before the saved step differs from the first run's"
+            )
             not_protected("the sequence of the trainer's batches", why, _SAME_BATCHES)
 
     def _random(self) -> tuple[Any, ...]:

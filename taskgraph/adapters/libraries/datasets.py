@@ -17,7 +17,11 @@ def _has_buffer(examples: Any) -> bool:
 
 def _lacks_position(stream: Any) -> str | None:
     require("datasets 5.2", stream, "_ex_iterable")
-    return "the state_dict of a shuffled stream lacks its buffer" if _has_buffer(stream._ex_iterable) else None
+    return (
+        ("the state_dict of a shuffled stream does not include its shuffle buffer")
+        if _has_buffer(stream._ex_iterable)
+        else None
+    )
 
 
 declare("datasets.iterable_dataset.IterableDataset", lacks_position=_lacks_position)

@@ -62,7 +62,7 @@ def _device(platform: str, number: int | None) -> Any:
         if device.id == number:
             return device
     raise UsageError(
-        f"the saved state has arrays on device {number} of {platform}, and JAX has {jax.devices(platform)}"
+        f"the saved state has arrays on device {number} of {platform}, but JAX has {jax.devices(platform)}"
     )
 
 

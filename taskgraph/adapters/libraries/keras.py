@@ -29,7 +29,7 @@ def _values(variables: Sequence[Any]) -> list[Any]:
 
 def _assign(variables: Sequence[Any], values: Sequence[Any]) -> None:
     if len(variables) != len(values):
-        raise UsageError(f"it has {len(variables)} variables, and had {len(values)}: build it before the loop")
+        raise UsageError(f"it has {len(variables)} variables, but {len(values)} were saved: build it before the loop")
     for variable, value in zip(variables, values, strict=True):
         variable.assign(value)
 
@@ -123,7 +123,10 @@ def _protect(model: Any, steps: Callable[..., Marker]) -> None:
         call.apply_defaults()
         given, of_keras = call.arguments, _keras.callbacks
         if given["steps_per_epoch"] is not None:
-            raise UsageError("with steps_per_epoch= an epoch begins where the last has ended, which Keras cannot save")
+            raise UsageError(
+                "with steps_per_epoch= each epoch starts where the previous one ended, and Keras cannot save that "
+                "position: remove the argument"
+            )
         callbacks = list(given["callbacks"] or ())
         if not any(isinstance(one, of_keras.History) for one in callbacks):
             callbacks.append(of_keras.History())

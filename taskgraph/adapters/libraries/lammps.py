@@ -11,7 +11,7 @@ from taskgraph.adapters import not_protected
 from taskgraph.state.register import register
 
 # No registration is offered: `write_restart` between two runs with "pre no" changes the trajectory.
-_REMEDY = "Resume it from restart files of its own, with an input that gives it its fixes, dumps and computes again"
+_REMEDY = "Resume it from its own restart files, with an input script that redefines its fixes, dumps and computes"
 
 
 def _say_so(_: Any) -> None:

@@ -11,7 +11,7 @@ from taskgraph.adapters import declare
 def _refuse(value: object) -> str | None:
     if "train_set" not in getattr(value, "__dict__", ()):
         return None
-    return "a booster, whose copies cannot be trained on: use lightgbm.train(..., init_model=booster)"
+    return "a booster, whose copies cannot be trained further: use lightgbm.train(..., init_model=booster)"
 
 
 declare(lambda cls: cls.__module__ == "lightgbm.basic", refuse=_refuse)

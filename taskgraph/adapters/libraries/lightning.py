@@ -189,7 +189,9 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
     require(_TESTED, loop.epoch_loop.val_loop, "_seen_batches_per_dataloader")
     require(_TESTED, trainer._logger_connector, "_callback_metrics", "_logged_metrics", "_first_loop_iter")
     if trainer.reload_dataloaders_every_n_epochs:
-        raise UsageError("tg.protect cannot resume a Trainer with reload_dataloaders_every_n_epochs=: leave it out")
+        raise UsageError(
+            "tg.protect cannot resume a Trainer with reload_dataloaders_every_n_epochs=: remove that argument"
+        )
     if (name := type(trainer.strategy).__name__).startswith(("DeepSpeed", "FSDP")):
         raise UsageError(f"tg.protect cannot resume a Trainer with {name}: use DDP, or its own checkpoints")
 

@@ -17,7 +17,7 @@ def _finish(file: Any, path: str) -> None:
         file._fp.flush()
         with own_work(), open(path, "rb") as written:
             if written.read(len(_XZ)) != _XZ:
-                not_protected(path, "open across steps in a format of lzma that cannot be continued", "Use FORMAT_XZ")
+                not_protected(path, "open across steps in an lzma format that cannot be appended to", "Use FORMAT_XZ")
                 file._stream_began_at = None
                 return
     if vars(file).get("_stream_began_at", 0) is not None:

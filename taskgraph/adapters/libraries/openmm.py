@@ -16,8 +16,8 @@ _SETTINGS = "StepSize", "Temperature", "Friction", "ConstraintTolerance", "Error
 _TERMS = "Particle", "Exception", "Bond", "Angle", "Torsion"
 _AT_ONCE = 10  # as `Simulation.step` does
 _BAROSTAT = (
-    "an OpenMM checkpoint lacks the counters of its barostat, so from here on the trajectory is not that of a run "
-    "without a resume"
+    "an OpenMM checkpoint lacks the counters of its barostat, so from here on the trajectory differs from that of an "
+    "uninterrupted run"
 )
 
 log = logging.getLogger(__name__)

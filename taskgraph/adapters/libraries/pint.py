@@ -12,8 +12,8 @@ def _reduce(value: object) -> None:
     made = value.__reduce__() if hasattr(type(value), "_REGISTRY") else None
     if isinstance(made, tuple) and type(made[0](*made[1])) is not type(value):
         raise CannotCopy(
-            f"its copies are of another class than this {type(value).__name__}. Make the registry at module level, "
-            "and give it to pint.set_application_registry"
+            f"a copy of this {type(value).__name__} would have a different class. Create the registry at module level, "
+            "and pass it to pint.set_application_registry"
         )
 
 

@@ -17,7 +17,10 @@ _library = sys.modules["rebound"].clibrebound
 def _save(simulation: Any) -> bytes:
     require("REBOUND 5.2", _library, "reb_simulation_copy_with_messages")
     if simulation.extras:
-        raise UsageError("it has the extras of another package, such as REBOUNDx: register it with their state")
+        raise UsageError(
+            "it uses extras from another package, such as REBOUNDx: save it together with their state, using "
+            "tg.register"
+        )
     return pickle.dumps(simulation)
 
 

@@ -37,7 +37,7 @@ class _Database:
             return
         self._refusals += 1
         if self._refusals == MOST_REFUSALS:
-            not_protected(self.path, "in a transaction that lasts over many steps", "Commit at the end of each step")
+            not_protected(self.path, "in a transaction that spans many steps", "Commit at the end of each step")
         raise UsageError(f"{self.path} is in a transaction: commit at the end of each step")
 
     def close(self) -> None:
@@ -47,7 +47,9 @@ class _Database:
                 if _ask(connection, "journal_mode") == [("wal",)]:
                     _ask(connection, "journal_mode = delete")
             if _ask(connection, "journal_mode") == [("wal",)]:
-                not_protected(self.path, "open in several connections with a write-ahead log", "Use only one")
+                not_protected(
+                    self.path, "open in several connections with a write-ahead log", "Use only one connection"
+                )
 
     def reopen(self, path: str, _: object) -> None:
         for connection in self._open():

@@ -32,7 +32,9 @@ class _Loader(Kind):
 
 def _lacks_position(loader: Any) -> str | None:
     if loader.num_workers and not hasattr(loader.dataset, "state_dict"):
-        return "a StatefulDataLoader does not save the random numbers of its workers. A plain DataLoader can skip them"
+        return (
+            "a StatefulDataLoader does not save the random numbers of its workers. Use a plain DataLoader to avoid this"
+        )
     return lacks_position(loader.dataset)
 
 

@@ -116,7 +116,8 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
     for name in "deepspeed", "fsdp", "auto_find_batch_size", "ignore_data_skip":
         if getattr(trainer.args, name, None):
             raise UsageError(
-                f"tg.protect cannot resume a Trainer with {name}=: leave it out, or use its own checkpoints"
+                f"tg.protect cannot resume a Trainer with {name}=: remove that argument, or use the Trainer's own "
+                "checkpoints"
             )
 
     def train(plain: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

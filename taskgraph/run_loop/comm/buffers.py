@@ -91,7 +91,7 @@ def divide(
     else:
         starts = [int(starts) * at for at in range(size)] if _is_integer(starts) else [int(start) for start in starts]
     if len(counts) != size or len(starts) != size:
-        raise UsageError(f"{argument} has counts for {len(counts)} tasks, and there are {size}")
+        raise UsageError(f"{argument} has counts for {len(counts)} tasks, but there are {size}")
     _check_range(items, counts, starts, argument)
     return counts, starts
 
@@ -117,7 +117,9 @@ def split(buffer: Any, argument: str) -> BufferMessage:
     if len(rest) == 1 and isinstance(rest[0], tuple):
         rest = list(rest[0])
         if len(rest) != 2:
-            raise UsageError(f"{argument}: {tuple(rest)} is not (counts, displacements): give counts alone as a list")
+            raise UsageError(
+                f"{argument}: {tuple(rest)} is not (counts, displacements): to pass only counts, use a list"
+            )
     counts, starts = [*rest, None, None][:2]
     return BufferMessage(data, counts, starts, datatype)
 
@@ -170,7 +172,9 @@ def _exported(data: Any, argument: str) -> NDArray[Any]:
 def _check_range(items: int, counts: Sequence[int], starts: Sequence[int], argument: str) -> None:
     for count, start in zip(counts, starts, strict=True):
         if count < 0 or start < 0 or start + count > items:
-            raise UsageError(f"{argument} has {items} items, and not {count} from item {start} on")
+            raise UsageError(
+                f"{argument} has {items} items, so it does not contain {count} items starting at index {start}"
+            )
 
 
 def _is_integer(value: object) -> bool:
@@ -182,7 +186,7 @@ def fill(target: NDArray[Any], value: object, whence: str) -> int:
     if not isinstance(value, np.ndarray):
         raise UsageError(f"{whence} sent {type(value).__name__}, not a buffer: receive it with the lower-case method")
     if value.nbytes > target.nbytes:
-        raise UsageError(f"{whence} sent {value.nbytes} bytes, and there is room for {target.nbytes}")
+        raise UsageError(f"{whence} sent {value.nbytes} bytes, but the buffer has room for only {target.nbytes}")
     check_writable(target)
     given = value.reshape(-1, order="A")
     if given.dtype == target.dtype:
@@ -200,7 +204,8 @@ def _bytes_for(dtype: np.dtype[Any], given: NDArray[Any], whence: str) -> NDArra
         return given.astype(dtype).view(np.uint8)
     if not have_same_numbers(given.dtype, dtype) or (dtype.names and dtype != native(dtype)):
         raise UsageError(
-            f"{whence} sent items of type {given.dtype} for a buffer of type {dtype}: use one type, as by astype"
+            f"{whence} sent items of type {given.dtype} for a buffer of type {dtype}: use the same type on both sides, "
+            "for example with astype"
         )
     order = "=" if dtype.isnative else dtype.byteorder
     return np.ascontiguousarray(given, given.dtype.newbyteorder(order)).view(np.uint8)
@@ -235,7 +240,7 @@ def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "send
     """
     if not is_same_but_for_order(given.dtype, target.dtype) or given.size != target.size:
         raise UsageError(
-            f"{name} has {given.size} items of type {given.dtype}, and recvbuf has {target.size} of type "
+            f"{name} has {given.size} items of type {given.dtype}, but recvbuf has {target.size} of type "
             f"{target.dtype}: a reduction needs the same number and type in both"
         )
 
@@ -243,10 +248,10 @@ def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "send
 def fill_reduced(target: NDArray[Any], found: object) -> None:
     """Copy the result of a reduction into a buffer. `MPI.LAND` makes booleans of numbers, which become 0 and 1."""
     if not isinstance(found, np.ndarray):
-        raise UsageError(f"op has returned {type(found).__name__}, not an array: use the lower-case method")
+        raise UsageError(f"op returned {type(found).__name__}, not an array: use the lower-case method")
     if found.size != target.size or not np.can_cast(found.dtype, target.dtype):
         raise UsageError(
-            f"the reduction has {found.size} items of type {found.dtype}, and recvbuf has {target.size} of type "
+            f"the reduction has {found.size} items of type {found.dtype}, but recvbuf has {target.size} of type "
             f"{target.dtype}: all tasks need buffers of the same size and type"
         )
     fill(target, found.astype(target.dtype, copy=False), "the reduction")
@@ -265,7 +270,7 @@ def _dtype(datatype: Any, argument: str) -> np.dtype[Any]:
     if not datatype.is_predefined:  # it may have gaps, or put the items into another order
         raise UsageError(
             f"{argument} has a derived datatype that does not describe the items of its array, which a reduction "
-            "needs: leave out the datatype, and give a copy of the part, as in np.ascontiguousarray(array[:, 0])"
+            "needs: omit the datatype, and pass a copy of the part, as in np.ascontiguousarray(array[:, 0])"
         )
     from mpi4py.util.dtlib import to_numpy_dtype
 

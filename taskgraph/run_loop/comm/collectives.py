@@ -290,6 +290,6 @@ def describe(what: str, root: int = 0, operation: str = "SUM") -> int:
 def describe_tag(tag: int) -> str:
     """Return the call that a tag describes, in words."""
     operation, root = tag >> 12 & 15, tag % 4096
-    name = OPERATIONS[operation] if operation < len(OPERATIONS) else "an operation of its own"
+    name = OPERATIONS[operation] if operation < len(OPERATIONS) else "a user-defined operation"
     details = [f"root={root}"] * bool(root) + [f"op={name}"] * (name != "SUM")
-    return f"{KINDS[tag >> 16 & 31]}({', '.join(details)}) as its collective {tag >> 21}"
+    return f"{KINDS[tag >> 16 & 31]}({', '.join(details)}) as its collective number {tag >> 21}"

@@ -239,7 +239,7 @@ class Comm(NativeComm, ProgramMethods):
             return ANY
         if isinstance(tag, int | float | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
             return int(tag)
-        raise UsageError(f"tag={tag!r} is wrong: a tag is an integer from 0 to {MOST_TAG}")
+        raise UsageError(f"tag={tag!r} is invalid: a tag must be an integer from 0 to {MOST_TAG}")
 
     _check_buffers, _dtype_of, _in_place = staticmethod(check_buffers), staticmethod(dtype_of), staticmethod(in_place)
     _with_own_datatype = staticmethod(with_own_datatype)
@@ -368,7 +368,7 @@ class Comm(NativeComm, ProgramMethods):
     def _one_for_each(self, what: str, sendobj: Iterable[Any] | None) -> list[Any]:
         parts = [None] * self.size if sendobj is None else list(sendobj)
         if len(parts) != self.size:
-            raise UsageError(f"{what}: sendobj has {len(parts)} items: it has to have {self.size}, one for each task")
+            raise UsageError(f"{what}: sendobj has {len(parts)} items, but must have {self.size}, one for each task")
         return parts
 
     def scan(self, sendobj: Any, op: Any = None) -> Any:
@@ -448,8 +448,8 @@ class Comm(NativeComm, ProgramMethods):
             given = flat(sendbuf, "sendbuf")
         if sum(recvcounts) != given.size:
             raise UsageError(
-                f"sendbuf has {given.size} items, and the tasks receive {sum(recvcounts)}: recvcounts="
-                f"{list(recvcounts)}"
+                f"sendbuf has {given.size} items, but the tasks receive {sum(recvcounts)}: "
+                f"recvcounts={list(recvcounts)}"
             )
         check_reduction(given[start : start + count], into, "the part of sendbuf for this task")
         found = np.empty_like(given)
@@ -561,8 +561,8 @@ class Comm(NativeComm, ProgramMethods):
     def _mismatch(self, tag: int, source: int, other: int) -> UsageError:
         """Return the error for tasks that call different collectives."""
         return UsageError(
-            f"task {self.rank} called {describe_tag(tag)}, and task {source} {describe_tag(other)}: all tasks have to "
-            "call the same collectives in the same order"
+            f"task {self.rank} called {describe_tag(tag)}, but task {source} called {describe_tag(other)}: all tasks "
+            "have to call the same collectives in the same order"
         )
 
     def _once(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -618,7 +618,7 @@ class Comm(NativeComm, ProgramMethods):
         extents = balanced(self.size, (0,) * dims if isinstance(dims, int) else dims)
         rings = (periods,) * len(extents) if isinstance(periods, int) else tuple(map(bool, periods))
         if len(rings) != len(extents):
-            raise UsageError(f"periods={periods!r} has {len(rings)} items, and the grid {len(extents)} dimensions")
+            raise UsageError(f"periods={periods!r} has {len(rings)} items, but the grid has {len(extents)} dimensions")
         found = self._split(Grid, 0, self.rank)
         assert found is not None
         found._arrange(self.rank, extents, rings)

@@ -25,7 +25,8 @@ def balanced(size: int, dims: Sequence[int]) -> tuple[int, ...]:
     free = sum(extent == 0 for extent in dims)
     if any(extent < 0 for extent in dims) or size % fixed or (not free and fixed != size):
         raise UsageError(
-            f"dims={tuple(dims)} does not fit {size} tasks: the product has to be {size}; 0 stands for any"
+            f"dims={tuple(dims)} does not fit {size} tasks: the product has to be {size}; use 0 to have a dimension "
+            "chosen for you"
         )
     found: list[int] = []
     rest = size // fixed
@@ -101,8 +102,8 @@ class GridMethods:
         """
         if array.ndim < len(self._dims) or min(array.shape[: len(self._dims)]) < 3 * width or width < 1:
             raise UsageError(
-                f"halo: an array of shape {array.shape} has no border of width={width} in {self.ndim} dimensions: "
-                f"it needs at least {3 * max(width, 1)} elements in each"
+                f"halo: an array of shape {array.shape} is too small for a border of width={width} in {self.ndim} "
+                f"dimensions: it needs at least {3 * max(width, 1)} elements in each"
             )
         tag = self._numbered(describe("halo"))
         for axis in range(len(self._dims)):  # one after the other: so the corners travel over two neighbors

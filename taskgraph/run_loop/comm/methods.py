@@ -72,13 +72,13 @@ class StepRange:
 
     def __next__(self) -> NoReturn:
         raise UsageError(
-            f"line {self._line}: comm.steps was not used as `for step in comm.steps(n)`: what enumerate, zip, a "
-            "comprehension or the caller of a generator has counted would be lost in a failure"
+            f"line {self._line}: comm.steps must be used directly, as in `for step in comm.steps(n)`: the position of "
+            "an enclosing enumerate, zip, comprehension or generator would be lost in a failure"
         )
 
     def __len__(self) -> int:
         if self.stop is None:
-            raise TypeError("comm.steps() without a number has no end")
+            raise TypeError("comm.steps() without a number is endless, so it has no length")
         return max(0, self.stop - self.start)
 
 
@@ -169,7 +169,7 @@ class ProgramMethods:
                 f"comm.open: mode={mode!r} is not 'w', 'a', 'wb' or 'ab': to read a file, use open within a step"
             )
         if newline:
-            raise UsageError(f"comm.open: newline={newline!r} is not supported: write the line ends yourself")
+            raise UsageError(f"comm.open: newline={newline!r} is not supported: write the line endings yourself")
         log = LogFile(self._services, os.path.abspath(path), None if "b" in mode else encoding)
         self._services.open_log(log.name, append="a" in mode)
         return log
@@ -179,7 +179,7 @@ def _start_and_stop(bounds: tuple[int | None, ...]) -> tuple[int, int | None]:
     """Return the first step of a loop, and the one after the last."""
     said = f"comm.steps({', '.join(map(repr, bounds))})"
     if len(bounds) > 2:
-        raise UsageError(f"{said}: comm.steps counts by one: give it the number of steps, and multiply in the loop")
+        raise UsageError(f"{said}: comm.steps has no step size: pass the number of steps, and multiply in the loop")
     start, stop = (0, *bounds) if len(bounds) == 1 else bounds or (0, None)
     try:
         return operator.index(start), None if stop is None else operator.index(stop)  # type: ignore[arg-type]

@@ -13,17 +13,17 @@ _OF_COMM = r"got (\S+\.)?(Comm|Grid)\)|Cannot convert (Comm|Grid) to"
 """What Cython says if it gets `comm` in place of a communicator."""
 
 _EACH_STEP = "call {} in each step"
-_NO_WAIT = "use {}, which waits"
-_FAILURES = "leave it out: taskgraph handles failures itself"
+_NO_WAIT = "use {}, which blocks"
+_FAILURES = "remove the call: taskgraph handles failures itself"
 _ATTRIBUTES = "use ordinary variables"
-_GROUPS = "use Split: its color says who belongs together"
-_BUFFERS = "leave it out: a send needs no buffer"
+_GROUPS = "use Split: tasks with the same color form a group"
+_BUFFERS = "remove the call: a send needs no buffer"
 
 _INSTEAD = {
     "Alltoallw": "use Alltoallv, or alltoall for objects",
     "Split_type": "use Split: tasks may move to another host",
-    "Spawn": "give tg.run more tasks",
-    "Spawn_multiple": "give tg.run more tasks",
+    "Spawn": "pass a larger tasks= to tg.run",
+    "Spawn_multiple": "pass a larger tasks= to tg.run",
     "Create_dist_graph": "use send and recv with the neighbors",
     "Create_dist_graph_adjacent": "use send and recv with the neighbors",
     "Create_graph": "use send and recv with the neighbors",
@@ -40,9 +40,12 @@ _INSTEAD = {
     "Join": "use sockets",
     "neighbor_allgather": "use halo, or sendrecv with each neighbor",
     "neighbor_alltoall": "use halo, or sendrecv with each neighbor",
-    **dict.fromkeys(("Get_topology", "topology", "is_topo"), "a communicator that grid has returned has dims"),
     **dict.fromkeys(
-        ("degrees", "indegree", "outdegree", "inedges", "outedges", "inoutedges"), "use Shift, or neighbor of a grid"
+        ("Get_topology", "topology", "is_topo"), "use the dims attribute of a communicator returned by grid"
+    ),
+    **dict.fromkeys(
+        ("degrees", "indegree", "outdegree", "inedges", "outedges", "inoutedges"),
+        "use Shift, or the neighbor method of a grid",
     ),
     **dict.fromkeys(("Create", "Create_group", "Create_from_group", "Get_group", "group", "Compare"), _GROUPS),
     **dict.fromkeys(("Attach_buffer", "Detach_buffer", "Flush_buffer", "Iflush_buffer"), _BUFFERS),
@@ -54,7 +57,7 @@ _INSTEAD = {
     **dict.fromkeys(("Set_errhandler", "Get_errhandler", "Call_errhandler", "Create_errhandler"), "use try and except"),
     **dict.fromkeys(
         ("f2py", "py2f", "fromhandle", "handle", "fromint", "toint"),
-        "comm is not a communicator of MPI, so no library can use it",
+        "comm is not an MPI communicator, so no library can use it",
     ),
 }
 
@@ -85,5 +88,8 @@ def hint(error: BaseException) -> str:
     if USE_STEPS not in text and any(re.search(pattern, text) for pattern in hints.with_own_communicators):
         return f"this library connects processes, but a task moves to another one after a failure. {USE_STEPS}"
     if "too many user-defined reduction operations" in text:
-        return "each task has made its own, and mpi4py allows 32 in a process: call MPI.Op.Create at module level"
+        return (
+            "each task created its own operation, but mpi4py allows only 32 per process: call MPI.Op.Create at module "
+            "level"
+        )
     return ""

@@ -126,7 +126,7 @@ class Request(NativeRequest):
     def Free(self) -> None:
         """Close the request without waiting for it."""
         if not self.Test() and self._buffer is not None:
-            raise NotImplementedError("Free of an open receive is not implemented: call Wait or Cancel first")
+            raise NotImplementedError("Free of a pending receive is not implemented: call Wait or Cancel first")
         self._is_open, self._number = False, None
 
     get_status, cancel, free = Get_status, Cancel, Free
@@ -216,7 +216,9 @@ class PersistentRequest(Request):
     def Start(self) -> None:
         """Send the buffer, or open a receive for it."""
         if not self or self._number is not None:
-            raise UsageError("Start of a request that is open or freed: call Wait before Start, and Free at the end")
+            raise UsageError(
+                "Start was called on a request that is active or freed: call Wait before Start, and Free at the end"
+            )
         new = getattr(self._comm, self._method)(*self._arguments)
         self._number, self._receives, self._buffer = new._number, new._receives, new._buffer
         self._is_open, self._is_cancelled = True, False

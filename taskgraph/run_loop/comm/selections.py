@@ -69,8 +69,8 @@ def select(buffer: Any, argument: str) -> Selection:
 def _select(array: NDArray[Any], count: Any, start: int, datatype: Any, argument: str) -> Selection:
     if array.dtype.names and array.dtype != native(array.dtype):
         raise UsageError(
-            f"{argument} has records of type {array.dtype}, and its datatype knows no byte order: convert them by "
-            "array.astype(array.dtype.newbyteorder('='))"
+            f"{argument} has records of type {array.dtype}, but its datatype needs native byte order: convert them "
+            "with array.astype(array.dtype.newbyteorder('='))"
         )
     extent = datatype.extent
     own = array.view(np.uint8)[start * extent :]

@@ -218,8 +218,8 @@ class LateImports:
         for path, value in list(self._private.objects.items())[known:]:
             if self.repeats_names and isinstance(value, self._comm_type):
                 raise UsageError(
-                    f"{path} has got the comm of one task during an import. {_ONCE}: let a function that each task "
-                    "calls assign it"
+                    f"{path} was assigned the comm of one task during an import. {_ONCE}: assign it in a function that "
+                    "each task calls"
                 )
 
     def _note(self, before: Mapping[str, Any]) -> None:

@@ -257,8 +257,8 @@ class PrivateValues:
         if max(sys.getsizeof(largest.value), size_of_data(largest.value)) < _WORTH_MOVING:
             return  # the tasks take turns very often, and no object is to blame
         log.warning(
-            "%.0f %% of the time goes into exchanging what tasks of this process have at module level, such as %s: "
-            "make or load it in the function, or make an array read-only by array.flags.writeable = False",
+            "%.0f %% of the time is spent swapping module-level data between the tasks of this process, such as %s: "
+            "create or load it in the function, or make an array read-only with array.flags.writeable = False",
             100 * self._exchanged_s / (now - self._began), largest.path,
         )  # fmt: skip
 
@@ -307,8 +307,8 @@ class PrivateValues:
                     one.kind.fill(one.value, content)
             except Exception as error:
                 raise UsageError(
-                    f"{one.path} is defined outside the function, and cannot be restored: {error}. Make it within the "
-                    "function"
+                    f"{one.path} is defined outside the function, and cannot be restored: {error}. Create it inside "
+                    "the function"
                 ) from error
 
 

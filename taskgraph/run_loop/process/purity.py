@@ -26,7 +26,7 @@ def look_at_caches(cached: Mapping[str, Any]) -> None:
             raise SharedByTasks(
                 path,
                 f"cached, but {effect}. It would do so again after a failure, when the cache is empty: remove the "
-                "cache, or keep the results in a dictionary that you make within the function with the loop",
+                "cache, or keep the results in a dictionary that you create inside the function with the loop",
             )
 
 

@@ -40,8 +40,8 @@ def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
     for path in found:
         if path in private.objects and private.objects[path] not in private:
             raise UsageError(
-                f"{path} is not the same in each process, and a task that moves to another one would find other data "
-                "there: if it is made of random numbers, seed the generator, or else make it in the function"
+                f"{path} is not the same in each process, and a task that moves to another one would find different "
+                "data there: if it is random, seed the generator; otherwise create it in the function"
             )
     private.keep(frozenset(found))
 

@@ -97,7 +97,7 @@ class SharedObjects(Outside):
         }
         for path, value in self._watched.items():
             if hasattr(type(value), "__next__") and not can_be_pickled(value):
-                raise Refused(path, "an iterator that cannot be copied: make it within each step, or use a list")
+                raise Refused(path, "an iterator that cannot be copied: create it within each step, or use a list")
         self._first = self._prints()
 
     def unseen(self) -> list[str]:
@@ -131,8 +131,8 @@ class SharedObjects(Outside):
             raise SharedByTasks(
                 changed[0],
                 "changed by the loop, but is defined outside the function, where the tasks of a process share it: "
-                "make it, or a copy of it, within the function that has the loop, or pass it as an argument"
-                + (f". So are {', '.join(changed[1:10])}" if changed[1:] else "")
+                "create or copy it inside the function that has the loop, or pass it as an argument"
+                + (f". The same applies to {', '.join(changed[1:10])}" if changed[1:] else "")
                 + f". {TEACH}",
             )
 
@@ -146,8 +146,8 @@ def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) ->
             if name in assigned:
                 raise SharedByTasks(
                     path,
-                    f"compiled by {_package(type(value))} with the value that {name} has then, for all tasks of this "
-                    f"process: pass {name} as an argument",
+                    f"compiled by {_package(type(value))} once for all tasks of this process, with the value that "
+                    f"{name} has at that time: pass {name} as an argument",
                 )
 
 

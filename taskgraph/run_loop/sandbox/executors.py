@@ -49,7 +49,7 @@ def wait_for_calls() -> None:
     until = time.monotonic() + PATIENCE_S
     if futures.wait(list(_calls), PATIENCE_S).not_done:
         log.warning(
-            "a call in a ThreadPoolExecutor has not ended within %.0f s. The program continues, but what that call "
+            "a call in a ThreadPoolExecutor did not finish within %.0f s. The program continues, but what that call "
             "changes may be lost in a failure, and it may see the global variables of another task",
             PATIENCE_S,
         )

@@ -115,13 +115,13 @@ def explain(error: BaseException) -> str:
     if isinstance(error, FileNotFoundError):
         return (
             "a failure has undone some steps, which are now repeated, but files that they had removed are not "
-            "restored: remove files in a function that you give to comm.on_commit"
+            "restored: remove files in a function that you pass to comm.on_commit"
         )
     if "exist" not in str(error):
         return ""
     return (
-        "a failure has undone some steps, which are now repeated: to make a file or a part of one only once, do it "
-        "in a function that you give to comm.on_commit"
+        "a failure has undone some steps, which are now repeated: to write a file or a part of one only once, do it in "
+        "a function that you pass to comm.on_commit"
     )
 
 
@@ -199,7 +199,7 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         (_changed_twice if adds else _written_twice).add(place)
         log.warning(
             "%s was changed by steps that a failure has undone. They are repeated, and will change it a second time: "
-            "write it by comm.open, or in a function that you give to comm.on_commit",
+            "write it with comm.open, or in a function that you pass to comm.on_commit",
             place,
         )
 

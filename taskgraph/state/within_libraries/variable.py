@@ -146,6 +146,6 @@ def warn_of_shared(what: str) -> None:
     """Tell the user that a variable stays with the process."""
     log.warning(
         "%s cannot be copied. The tasks of a process share it, and a failure does not restore it: the result must not "
-        "depend on what the function changes there, unless tg.register_global says how to keep it",
+        "depend on what the function changes there, unless you save it with tg.register_global",
         what,
     )

@@ -316,7 +316,7 @@ class Conversion:
             value = combined(rule, values, self._rank)
             is_put = self._put(path, _in_place(self._target(path, restored), value), claims, entries)
             if not is_put and _in_place(entries[path], value) is not entries[path].slot.value:
-                raise Unkeepable(plain_name(path), "an item of a tuple: give the rule to the whole tuple")
+                raise Unkeepable(plain_name(path), "an item of a tuple: set the rule for the whole tuple")
 
     def _put(self, path: str, value: object, claims: Claims, restored: Mapping[str, Entry]) -> bool:
         """Let all names of a value refer to an object. Return False if its first one cannot."""

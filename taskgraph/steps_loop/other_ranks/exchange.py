@@ -86,7 +86,7 @@ class Pieces:
         if numbers is None or (shape is not None and numbers.size != math.prod(shape)):
             raise Unkeepable(
                 plain_name(path),
-                "not an array or tensor, or only a view of part of one, so it cannot be split. Give the rule to the "
+                "not an array or tensor, or only a view of part of one, so it cannot be split. Set the rule for the "
                 "array that owns the memory, or use a function that takes the list of all old values",
             )
         self._numbers.setdefault(path, {})[rank] = numbers if shape is None else numbers.reshape(shape)

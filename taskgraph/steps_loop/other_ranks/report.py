@@ -150,7 +150,7 @@ class ConversionReport:
 
     def refusal(self, rules: Mapping[str, Rule]) -> str:
         """Return why the job cannot resume, given the user's rules. Empty: it can."""
-        head = f"the checkpoint was written by {_ranks(self._old)}, and this job has {self._new}"
+        head = f"the checkpoint was written by {_ranks(self._old)}, but this job has {self._new}"
         lines = []
         if self._private:
             lines += [

@@ -72,7 +72,7 @@ class OtherRanks:
         own = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
         if not edit.is_forced and (inputs := self._meetings.allreduce(own, lambda some, others: some or others)):
             self._refuse(
-                f"the checkpoint was written by another number of ranks, and may belong to another case: "
+                "the checkpoint was written by a different number of ranks, and may belong to a different computation: "
                 f"{'; '.join(inputs)}. Give this job another name=, or accept the new values with resume='changed'"
             )
 

@@ -45,7 +45,7 @@ class LoaderCursor:
         """Return the pickle of the iterator, or why there is none."""
         now = self._parts.signatures(_checksum_if_short)
         changed = [path for path in now if now[path] != self._signatures[path]]
-        if why := self._why or (changed and f"it changes its {changed[0].rpartition('.')[2]} as it loads them"):
+        if why := self._why or (changed and f"its {changed[0].rpartition('.')[2]} changes during loading"):
             return why.encode()
         try:
             return self._parts.dump(items)

@@ -79,9 +79,9 @@ def _refuse_backward(tensor: Any) -> None:
 
 def _raise(gradient: object) -> None:
     raise UsageError(
-        "backward() reaches a tensor that an earlier step has computed, and taskgraph cannot save its autograd graph: "
-        "call backward() "
-        "in the same step, with an inner loop over range if need be, and pass on only tensor.detach()"
+        "backward() reaches a tensor that was computed in an earlier step, and taskgraph cannot save its autograd "
+        "graph: call backward() in the same step, with an inner loop over range if necessary, and keep only "
+        "tensor.detach() for later steps"
     )
 
 

@@ -282,14 +282,18 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
         if self._is_map_style and self._skip(saved):
             return
         if saved.log is not None:
-            why = "its data set has more state than generators" if self._is_map_style else "its data set is iterable"
+            why = (
+                ("its data set has state other than random number generators")
+                if self._is_map_style
+                else "its data set is iterable"
+            )
             say_reloading(saved.count, why)
             start = replace(saved, states=list(saved.first_states), count=0, log=bytearray())
             if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] * self._is_map_style, saved):
                 return
         log.warning(
-            "the workers of a DataLoader do not make the batches that they made before, so the result differs from "
-            "that of an uninterrupted run. Seed what the data set draws from, or let it keep no other state"
+            "the workers of a DataLoader did not reproduce their earlier batches, so the result differs from that of "
+            "an uninterrupted run. Seed the data set's random number generators, and keep no other state in it"
         )
 
     def _skip(self, saved: EpochProgress) -> bool:
@@ -361,10 +365,10 @@ class BatchesKind(Kind):
 
 def refuse(batches: Any) -> str:
     """Return why an iterator with workers cannot be saved, and what to do."""
-    leave_out = "leave out persistent_workers=True, and " if getattr(batches, "_persistent_workers", False) else ""
+    leave_out = "remove persistent_workers=True, and " if getattr(batches, "_persistent_workers", False) else ""
     return (
-        "an iterator with the worker processes of a DataLoader, which a restart would not find again: "
-        f"{leave_out}get all its batches in one step, or use num_workers=0"
+        f"an iterator with the worker processes of a DataLoader, which would not survive a restart: {leave_out}read "
+        "all its batches in one step, or use num_workers=0"
     )
 
 

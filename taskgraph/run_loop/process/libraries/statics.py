@@ -45,9 +45,9 @@ class _Static(Kind):
             file = path.rpartition(" in ")[2].rstrip("'")
             raise Unkeepable(
                 path,
-                "a static variable with a pointer, as to allocated memory, which cannot be saved: pass a NumPy array "
-                "to the compiled code. If the memory is a constant table or scratch space, allocate it before "
-                "tg.run. Or say before tg.run how to keep all static variables of this file, by "
+                "a static variable with a pointer (for example to allocated memory), which cannot be saved: pass a "
+                "NumPy array to the compiled code. If the memory is a constant table or scratch space, allocate it "
+                "before tg.run. Or, before tg.run, define how to save all static variables of this file with "
                 f"tg.register_global({file!r}, save=..., restore=...)",
             )
 
