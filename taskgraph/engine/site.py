@@ -146,7 +146,7 @@ def together(communicator: Intracomm, step: Callable[[], T]) -> T:
     except TaskgraphError as error:
         failed = str(error)
     except Exception as error:  # this rank must still take part in the exchange below, or the others wait forever
-        log.exception("a step of the start failed")
+        log.exception("a startup step failed")
         failed = f"{type(error).__name__}: {error}"
     if _is_anywhere(communicator, failed is not None):
         for rank, message in enumerate(from_all(communicator, failed)):

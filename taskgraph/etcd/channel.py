@@ -288,7 +288,7 @@ class EtcdChannel:
 
     def _hint(self, reason: str) -> str:
         if "context canceled" in reason:
-            return "; etcd's grpc-proxy ends every stream and cannot be used: name the members of etcd instead"
+            return "; etcd's grpc-proxy ends every stream and cannot be used: list the etcd members instead"
         refused = ["BAD_CERTIFICATE", "CERTIFICATE_REQUIRED"]
         if self._access.cert is None:
             refused.append("TSI_DATA_CORRUPTED")  # what gRPC makes of the refusal where etcd speaks TLS 1.3

@@ -325,7 +325,7 @@ class EtcdCoordinator:
             CoordinatorError,
             UsageError,
         ) as error:  # not every user has permission for this
-            log.debug("cannot read the release of etcd: %s", error)
+            log.debug("cannot read the version of etcd: %s", error)
             return
         if members > 1 and re.fullmatch(r"3\.5\.[0-2]", version):
             log.warning(

@@ -69,7 +69,9 @@ def provide_etcd(directory: Path | None = None) -> str:
             fetched, version = _fetch(Path(work))
             fetched.replace(target)
     except OSError as error:
-        raise FetchFailed(f"cannot write {target}: {error.strerror}. Name another directory that is on PATH") from error
+        raise FetchFailed(
+            f"cannot write {target}: {error.strerror}. Choose another directory that is on PATH"
+        ) from error
     return f"installed {target}: {version}"
 
 
@@ -92,7 +94,7 @@ def _fetch(work: Path) -> tuple[Path, str]:
             failures.append(f"  {name}: {error}")
     raise FetchFailed(
         "\n".join(["cannot fetch etcd:", *(failures or ["  none of apt-get, micromamba, mamba and conda is on PATH"])])
-        + "\nDownload a release from https://github.com/etcd-io/etcd/releases, and put its file etcd on PATH."
+        + "\nDownload a release from https://github.com/etcd-io/etcd/releases, and put its etcd executable on PATH."
     )
 
 
@@ -147,12 +149,12 @@ def _run(command: Sequence[str | Path], directory: Path | None = None) -> str:
             timeout=_TIMEOUT_S,
         )
     except OSError as error:
-        raise FetchFailed(f"{command[0]} does not run: {error.strerror}") from error
+        raise FetchFailed(f"{command[0]} cannot be run: {error.strerror}") from error
     except subprocess.TimeoutExpired:
-        raise FetchFailed(f"{command[0]} has not finished within {_TIMEOUT_S} s") from None
+        raise FetchFailed(f"{command[0]} did not finish within {_TIMEOUT_S} s") from None
     if done.returncode:
         last_lines = (done.stderr or done.stdout).strip().splitlines()[-5:]
-        raise FetchFailed("\n    ".join([f"{command[0]} has failed with status {done.returncode}", *last_lines]))
+        raise FetchFailed("\n    ".join([f"{command[0]} failed with status {done.returncode}", *last_lines]))
     return done.stdout
 
 

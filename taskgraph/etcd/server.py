@@ -157,7 +157,7 @@ def start(
     directory = directory.absolute()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if directory.stat().st_mode & 0o077:
-        raise UsageError(f"{directory} is accessible to other users: give the directory of etcd's data mode 0700")
+        raise UsageError(f"{directory} is accessible to other users: set etcd's data directory to mode 0700")
     endpoints: Iterable[str] = [f"unix:{directory / _SOCKET}"] * _TRIES
     if addresses:
         TlsFiles(directory / "tls").make(addresses)
@@ -210,7 +210,7 @@ def _start(
     waited = time.monotonic() - begin
     if "no space left" in log_text:
         raise CoordinatorError(
-            f"the job's etcd needs 128 MB in {directory}, and there is less: enlarge that filesystem (docker run "
+            f"the job's etcd needs 128 MB in {directory}, but less is free: enlarge that filesystem (docker run "
             "--shm-size, mount -o remount,size=), or set TASKGRAPH_DIRECTORY to a local disk"
         )
     raise CoordinatorError(

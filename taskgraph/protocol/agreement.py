@@ -67,7 +67,10 @@ def describe(variants: Sequence[Variant], decision: Decision) -> str:
 
     if len(usual.ranks) > len(odd):
         return f"{few(paths)} of {named(odd)} differs from that of the other {len(usual.ranks)} ranks"
-    return f"{few(paths)} differs between {named(sorted(odd + usual.ranks))}, and no majority tells which is wrong"
+    return (
+        f"{few(paths)} differs between {named(sorted(odd + usual.ranks))}, and there is no majority to tell which is "
+        "wrong"
+    )
 
 
 class _Comparison:

@@ -106,6 +106,4 @@ class Departure(NamedTuple):
     def describe(self, other: Rank, does: str) -> str:
         """Return the error that ends the job."""
         how = f"in line {self.at.line}{' by an exception' * self.is_by_exception}"
-        return (
-            f"rank {self.rank} has left a loop after {self.at.left_after} steps {how}, and rank {other} {does}: {RULE}"
-        )
+        return f"rank {self.rank} left a loop after {self.at.left_after} steps {how}, but rank {other} {does}: {RULE}"

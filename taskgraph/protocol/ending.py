@@ -102,7 +102,9 @@ def line_of_succession(decision: Decision, is_watched: Callable[[Rank], bool]) -
 
 def without_result(rank: Rank) -> Ending:
     """Return the ending of a job whose result was lost with a rank, when all tasks had ended."""
-    message = f"the result is lost: rank {rank} died with it when all tasks had ended; run the program again"
+    message = (
+        f"the result is lost: rank {rank} died while holding it, after all tasks had finished; run the program again"
+    )
     return Ending(status=1, message=message, lost=True)
 
 

@@ -131,7 +131,10 @@ def _unmatched_update(
     own = [other for other in others if other.pattern.is_update]
     rule = "all tasks of a group must compose the same updates, in the same order, on the same collectives"
     if any(other.tag == update.tag for other in own):
-        rule = "only some tasks receive values of this epoch before it. Compose it before those processors"
+        rule = (
+            "only some tasks receive values of this epoch before the update. Compose the update before the processors "
+            "that receive them"
+        )
     has = " and ".join(map(str, own[:_SHOWN])) or "none"
     return GraphError(
         f"task {present} composed {update}, but task {missing} has {has}: {rule}", task=missing, epoch=epoch
@@ -211,7 +214,7 @@ def _cycle(
     for here, after in pairwise([*cycle, cycle[0]]):
         channel = carried.get((here, after))
         first = first or channel
-        by = f"channel {channel}" if isinstance(channel, ChannelId) else channel or "the order composed"
+        by = f"channel {channel}" if isinstance(channel, ChannelId) else channel or "the order of composition"
         steps.append(f"{_named(here, graphs)} comes before {_named(after, graphs)} by {by}")
     more = "; and so on" if len(steps) > _SHOWN else ""
     return GraphError(

@@ -124,7 +124,7 @@ class LossLimit:
         cost = f"a snapshot takes {cost_s:.2g} s, at most {cost_s / period_s:.1%} of the time".replace("%", " %")
         if period_s > self.period_s:
             return (
-                f"max_lost_s={self._limit_s:g} cannot be kept: a failure may cost {period_s * self._intervals:.2g} s, "
+                f"max_lost_s={self._limit_s:g} cannot be met: a failure may cost {period_s * self._intervals:.2g} s, "
                 f"since snapshots are taken only between {self._unit}; {cost}"
             )
         return f"a failure costs at most {self._limit_s:g} s of work (max_lost_s); {cost}"

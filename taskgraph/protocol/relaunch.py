@@ -93,7 +93,7 @@ class HostFailure(NamedTuple):
     is_of_launcher: bool = False
 
     def __str__(self) -> str:
-        return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} has failed with {self.why}"
+        return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} failed with {self.why}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -248,7 +248,7 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
         return GiveUp(_failure(last), f"the launcher {_ended(last)} before all ranks had reached the start of the job")
     what = "the job" if last.ending is None else "the program"
     who = f"the launcher {_ended(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
-    reason = str(last.failure or last.loss) or f"{who} before {what} was over"
+    reason = str(last.failure or last.loss) or f"{who} before {what} had finished"
     reason += "" if "lack of memory" in reason else _for_memory(last)
     fruitless = _fruitless(attempts)
     if fruitless >= FRUITLESS:
@@ -260,8 +260,8 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
 
 
 _EXITED_BEFORE_JOB = (
-    "the relaunched program has exited before it reached its job, which is not finished. "
-    "If its setup code reads files that steps change, call tg.resuming() first"
+    "the relaunched program exited before it reached its job, which is not finished. If its setup code reads files "
+    "that steps change, call tg.resuming() first"
 )
 
 
@@ -272,7 +272,7 @@ def _is_unfinished(attempts: Sequence[EndedAttempt]) -> bool:
 
 
 def _for_memory(last: EndedAttempt) -> str:
-    return ", probably because the kernel has killed a process for lack of memory" * last.is_out_of_memory
+    return ", probably because the kernel killed a process for lack of memory" * last.is_out_of_memory
 
 
 def _is_signal_status(status: int) -> bool:
@@ -306,7 +306,7 @@ def _ranks_ended(last: EndedAttempt) -> bool:
 def _ended_by_itself(last: EndedAttempt) -> Outcome:
     """Judge a program that never started a job. It may not use taskgraph at all, and have succeeded."""
     if last.status == 0 and last.vanished:
-        why = "the program has no loop over tg.steps and no job, so nothing of it was saved"
+        why = "the program has no loop over tg.steps and no job, so nothing was saved"
         return GiveUp(128 + signal.SIGKILL, f"rank {last.vanished[0]} was killed{_for_memory(last)}; {why}")
     if last.status == 0:
         return Done(0)
@@ -330,7 +330,7 @@ def _fruitless(attempts: Sequence[EndedAttempt]) -> int:
 def _suspects(attempts: Sequence[EndedAttempt]) -> str:
     """Return which tasks were running at the end of each attempt, for a message."""
     tasks = frozenset.intersection(*(attempt.working for attempt in attempts))
-    return "".join(f". Each time task {task} was running: it is probably the cause" for task in sorted(tasks)[:1])
+    return "".join(f". Task {task} was running each time, so it is probably the cause" for task in sorted(tasks)[:1])
 
 
 def _at(attempt: EndedAttempt) -> tuple[int, Epoch]:

@@ -205,7 +205,7 @@ class Rollbacks:
         if retry is None or retry == self._accepted or self.recording is not None:
             return 0
         if not may_retry(is_protected):
-            ending = first_error(retry, "there is no retry, since the job is NOT PROTECTED")
+            ending = first_error(retry, "not retrying, because the job is NOT PROTECTED")
             self.postponed = Failure(ending, retry.task, retry.epoch, retry.processor)
             raise FailureDue(self.postponed)
         self._accepted = retry
@@ -219,7 +219,7 @@ class Rollbacks:
     def before_exit(self) -> None:
         """Raise RecordingOver if a job that has failed is about to finish, as after an earlier ``shutdown``."""
         if self.recording is not None:
-            raise RecordingOver("there is no replay: the repeat has ended before the epoch of the error")
+            raise RecordingOver("no replay was recorded: the rerun ended before the epoch of the error")
 
     def failed(self, failure: Failure, situation: Situation) -> Verdict:
         """Decide what to do about a failure. The rank leaves its generation in any case."""
@@ -228,7 +228,7 @@ class Rollbacks:
         if self.recording is not None:
             if is_bystander(self.recording, task, epoch):
                 return Ignore()
-            return self.recorded(f"there is no replay: the repeat has failed: {ending.describe()}")
+            return self.recorded(f"no replay was recorded: the rerun failed: {ending.describe()}")
 
         if epoch is None or ending.lost:
             return End(ending, saves=True)

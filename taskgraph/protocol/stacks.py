@@ -10,7 +10,7 @@ from taskgraph.ids import Rank
 from taskgraph.protocol.checkpoints import few
 
 _FRAME = re.compile(r'  File "(.*)", line (\d+|\?+) in (.*)')
-WAITS = "  waits within taskgraph"
+WAITS = "  waiting in taskgraph"
 
 
 class Frame(NamedTuple):

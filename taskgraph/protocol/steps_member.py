@@ -58,10 +58,10 @@ MOST_FAILURES = 3
 
 AT_THE_END = "at the end of the program"
 ENDED_EARLY = (
-    "the program has ended before it reached the loop in which it was saved: the setup code is repeated "
-    "after a failure, and must do the same each time, even though the loop's output files now exist"
+    "the program ended before it reached the loop in which it was saved: the setup code is repeated after a failure, "
+    "and must do the same each time, even though the loop's output files now exist"
 )
-NOT_STOPPED = "the program has left its loop after a signal, and the job could not be stopped with a checkpoint"
+NOT_STOPPED = "the program left its loop after a signal, and the job could not be stopped with a checkpoint"
 
 
 class StepsPhase(Enum):
@@ -359,5 +359,5 @@ class StepsMember:
         """
         if not self._failures or boundary > self._first_boundary:
             return ending
-        message = "NOT PROTECTED: the job was told to end, and could save none of its steps"
+        message = "NOT PROTECTED: the job was asked to stop, but could not save any of its steps"
         return Ending(status=1, message=f"{message}: {reason}" if reason else message)

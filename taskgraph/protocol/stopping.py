@@ -136,7 +136,7 @@ class Stop:
         """
         if self._locate(boundary) is None:
             if self.is_repeated:
-                ending = Ending(status=1, message="the job was told to end a second time, and has no state to save")
+                ending = Ending(status=1, message="the job was asked to stop a second time, and has no state to save")
                 return StopOrder(StopAction.END, ending)
             return StopOrder(StopAction.GO_ON, news=None if is_there else self._news(None, now))
         if newest is None or newest.boundary < boundary:
@@ -152,17 +152,17 @@ class Stop:
         self._said.add(newest is None)
         if newest is None and self._needs.calls_engine:
             return (
-                f"{self._told}, but its loop over tg.steps has not saved a state yet. It stops as soon as it has one; "
-                "another signal ends it now"
+                f"{self._told}, but its loop over tg.steps has not saved any state yet. It will stop as soon as it "
+                "has; another signal ends it now"
             )
         if newest is None:
             return (
                 f"{self._told}, but the function has not reached a loop over comm.steps, so it has no state to save. "
-                "It stops at its first step; another signal ends it now. A loop over range is not protected"
+                "It will stop at its first step; another signal ends it now. A loop over range is not protected"
             )
         return (
-            f"{self._told}; {_saved(newest, self._locate)}. The job waits up to {max(self.deadline - now, 0):.0f} s "
-            "to save a later state; another signal ends it now"
+            f"{self._told}; {_saved(newest, self._locate)}. The job will wait up to {max(self.deadline - now, 0):.0f} "
+            "s to save a later state; another signal ends it now"
         )
 
     def ending(self, checkpoint: Name) -> Ending:
@@ -174,15 +174,14 @@ class Stop:
         """Return the ending of the job after a second request, if its last state cannot be written."""
         resumes = "resumes from the last checkpoint" if newest is not None else "starts from the beginning"
         message = (
-            f"the job was told to end a second time: {why}; its last state could not be written, and the next run of "
-            f"this name "
+            f"the job was asked to stop a second time: {why}; its last state could not be written, and the next run "
             f"{resumes}"
         )
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
 
     @property
     def _told(self) -> str:
-        return f"rank {self._request.rank} was told to end the job: {self._request.why}"
+        return f"rank {self._request.rank} was asked to stop the job: {self._request.why}"
 
 
 NO_STEP = "the start of its loop"
@@ -195,14 +194,14 @@ class Unrestorable(str):
 
 def _saved(checkpoint: Name, locate: Locate) -> str:
     if (where := locate(checkpoint.boundary)) == NO_STEP:
-        return f"no step is saved, and the next run of this name begins at {where}"
+        return f"no step was saved, so the next run begins at {where}"
     if isinstance(where, Unrestorable):
-        return f"the checkpoint at {where} is written, but the job is NOT PROTECTED, and a resume from it may fail"
-    return f"the checkpoint is complete, and the next run of this name resumes from it, at {where}"
+        return f"the checkpoint at {where} was written, but the job is NOT PROTECTED, and a resume from it may fail"
+    return f"the checkpoint is complete; run the same command to resume at {where}"
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:
     """Say what a job has saved that ends because of an error."""
     where = locate(checkpoint.boundary)
     work = "" if where == NO_STEP or isinstance(where, Unrestorable) else "the work so far is saved: "
-    return f"{work}{_saved(checkpoint, locate)}; resume='never' starts afresh"
+    return f"{work}{_saved(checkpoint, locate)}; pass resume='never' to start over"

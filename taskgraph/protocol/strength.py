@@ -141,9 +141,9 @@ def changes(before: Plan, after: Plan) -> str:
     """Say which hosts are left out although they answer, and which are new. Empty if there are none."""
     left_out = [host for host in before.ranks_of if host in after.slots and host not in after.ranks_of]
     new = [host for host in after.ranks_of if host not in before.ranks_of]
-    parts = [f"ranks keep dying on {host}, so it is left out" for host in left_out]
+    parts = [f"ranks keep dying on {host}, so it is excluded" for host in left_out]
     more = f" and {len(new) - 6} more" if new[6:] else ""
-    return "; ".join(parts + [f"the job takes in {', '.join(new[:6])}{more}"] * bool(new))
+    return "; ".join(parts + [f"the job expands to {', '.join(new[:6])}{more}"] * bool(new))
 
 
 def load_of(plan: Plan, pulse: Pulse) -> int:

@@ -31,11 +31,11 @@ class Evidence(Enum):
 
 
 EVIDENCE_TEXT = {
-    Evidence.SELF: "reported itself",
+    Evidence.SELF: "it reported its own failure",
     Evidence.PROCESS: "its process ended",
     Evidence.PEER: "MPI reports it as failed",
     Evidence.STOPPED: "its process was stopped",
-    Evidence.LEASE: "its host fell silent",
+    Evidence.LEASE: "its host stopped responding",
 }
 
 

@@ -42,7 +42,7 @@ def loads(kind: type[T], content: bytes | str) -> T:
     try:
         return convert(kind, json.loads(content))
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{content[:80]!r} is no {kind.__name__}: {error}") from None
+        raise ValueError(f"{content[:80]!r} is not a valid {kind.__name__}: {error}") from None
 
 
 def convert(kind: type[T], value: object, *, is_bounded: bool = False) -> T:

@@ -72,7 +72,10 @@ class Unseen(NamedTuple):
         """Return the best verdict that these objects allow. None: all of them match the excused patterns."""
         unread, copies = (listed(outermost(path for path in paths if not matches(path, excused))) for paths in self)
         if copies:
-            why = f"a resume makes separate copies of the compiled objects {copies}, and may cut links between them"
+            why = (
+                f"a resume makes separate copies of the compiled objects {copies}, and may break the references "
+                "between them"
+            )
             return ResumeVerdict(Assurance.IN_DOUBT, why)
         why = f"taskgraph cannot read {unread}, and so cannot tell whether all state is restored"
         return ResumeVerdict(Assurance.NOT_VERIFIED, why) if unread else None
@@ -203,7 +206,7 @@ class ResumeEvidence:
         if checked is not None and checked.assurance is Assurance.NOT_PROTECTED:
             return checked
         if unexplained := outermost(path for path in self.doubts if not matches(path, self.excused)):
-            return ResumeVerdict(Assurance.IN_DOUBT, f"a repeated step gave other values to {listed(unexplained)}")
+            return ResumeVerdict(Assurance.IN_DOUBT, f"a repeated step gave different values for {listed(unexplained)}")
         if checked is not None and checked.assurance is Assurance.IN_DOUBT:
             return checked
         if limited := self.unseen.verdict(self.excused):

@@ -83,9 +83,9 @@ def _start(definition: JobDefinition, observer: Observer, threads: JobThreads) -
     config = definition.config = replace(definition.config, protect_every=1)
     refuse_in_one_process(config.faults)
     if config.record is not None:
-        log.warning("record=%r has no effect without a launcher: start the program by 'taskgraph run'", config.record)
+        log.warning("record=%r has no effect without a launcher: start the program with 'taskgraph run'", config.record)
     if config.retries:
-        log.warning("retries=%d has no effect in one process: start several by 'taskgraph run'", config.retries)
+        log.warning("retries=%d has no effect in one process: start several with 'taskgraph run'", config.retries)
     layout = assign(config.num_tasks, [HERE], config.backups, config.placement)
     heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
     with nullcontext() if heartbeat is None else closing(heartbeat):

@@ -364,7 +364,9 @@ class BackgroundThreads:
 
     def _exit_after_bug(self, error: Exception) -> None:
         log.error(
-            "this rank leaves because of a bug in taskgraph, the others continue: %s: %s", type(error).__name__, error
+            "this rank is exiting because of a bug in taskgraph; the others continue: %s: %s",
+            type(error).__name__,
+            error,
         )
         exit_now(0)
 

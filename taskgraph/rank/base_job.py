@@ -64,8 +64,8 @@ def _explaining(cls: type) -> Callable[[TaskId], object]:
             return cls(task_id)
         except TypeError as error:
             raise UsageError(
-                f"the task builder is called with the id of a task, and {cls.__name__}({task_id}) has failed: {error}. "
-                f"If it takes no id, write set_task_builder(lambda task_id: {cls.__name__}(...))"
+                f"the task builder is called with the id of a task, and {cls.__name__}({task_id}) failed: {error}. If "
+                f"it takes no id, write set_task_builder(lambda task_id: {cls.__name__}(...))"
             ) from error
 
     return build
@@ -79,8 +79,8 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
     needed, free = num_tasks * (_PLACE_BYTES + _TASK_BYTES // ranks), available_memory()
     if needed > free:
         raise UsageError(
-            f"num_tasks={num_tasks} needs at least {needed >> 20} MiB in each process, and {free >> 20} MiB are free: "
-            "use fewer tasks, each with more of the work"
+            f"num_tasks={num_tasks} needs at least {needed >> 20} MiB in each process, but only {free >> 20} MiB are "
+            "free: use fewer tasks, each with more of the work"
         )
 
 
@@ -104,7 +104,7 @@ class BaseJob:
         note_launchers(process.pid for process in launchers(Process.current()))
         for option, value in (("name", name), ("num_tasks", num_tasks)):
             if value is None:
-                raise UsageError(f"{option}=None: every job needs one")
+                raise UsageError(f"{option}=None is not allowed: every job needs a value for it")
         faults = options.get("faults")
         if isinstance(faults, Fault | Draw):
             options["faults"] = str(faults)
@@ -127,9 +127,11 @@ class BaseJob:
         if isinstance(builder, type) and issubclass(builder, Task):  # a method `build` is the task's own business
             build = builder
         elif isinstance(builder, type) and isinstance(inspect.getattr_static(builder, "build", None), FunctionType):
-            raise UsageError(f"builder={builder.__name__} is a class: give an object of it, {builder.__name__}(...)")
+            raise UsageError(
+                f"builder={builder.__name__} is a class: pass an instance, such as {builder.__name__}(...)"
+            )
         if not callable(build):
-            raise UsageError(f"builder={builder!r} is neither callable nor has a build method")
+            raise UsageError(f"builder={builder!r} must be callable or have a build method")
         if not _takes_task_id(build):
             name = getattr(build, "__name__", "build")
             raise UsageError(

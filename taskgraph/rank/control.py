@@ -176,7 +176,7 @@ class RankControl(Control):
 
     def fenced(self, by: Rank) -> None:
         """Exit at once. If etcd is away, this message is how a rank learns that it was declared dead."""
-        log.warning("this rank exits: rank %d reports that the job has moved on without it", by)
+        log.warning("this rank is exiting: rank %d reports that the job has moved on without it", by)
         exit_now(0)
 
     def left(self) -> None:

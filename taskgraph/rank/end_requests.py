@@ -58,7 +58,7 @@ class EndRequests:
             if accepted.result(END_KNOWN_S):
                 self._observer.failed(ending)
         except TimeoutError:  # perhaps only this rank has lost etcd, and the others go on without it
-            log.warning("etcd does not answer; the job ends as soon as it does: %s", ending.describe())
+            log.warning("etcd is not responding; the job will end as soon as it responds: %s", ending.describe())
             accepted.add_done_callback(partial(report_if_first, self._observer, ending))
             return
         except CoordinatorError as unwritten:
@@ -78,7 +78,7 @@ class EndRequests:
     def conclude(self, generation: Generation, status: int) -> None:
         """Write the status of a finished job."""
         if not self._sidecar.has_etcd and (not self._must_write(generation) or self._sidecar.wiped):
-            log.warning("etcd does not answer, and has no record that the job has ended; no result is lost")
+            log.warning("etcd is not responding, and has no record that the job has ended; no result is lost")
             return
         answer = self._sidecar.ask_end(Ending(status=status), etcd_keys.excluded_by_decision(generation))
         wait([answer], END_KNOWN_S)

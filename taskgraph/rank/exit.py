@@ -241,7 +241,7 @@ class _Exit:
                 "UsageError" if isinstance(error, UsageError) else traceback.format_exception_only(error)[-1].strip()
             )
             when = "before the job began" if job is None else "after the job"
-            say(f"rank {rank_in(os.environ)} has failed {when}: {cause}")
+            say(f"rank {rank_in(os.environ)} failed {when}: {cause}")
         self.tell(status)
         fail_launch(status)
 
@@ -401,7 +401,7 @@ def final_barrier(communicator: Intracomm) -> bool:
                 return False
             time.sleep(NAP_S)
     except MPI.Exception as error:
-        log.info("a dead rank does not arrive at the end of the job: %s", error)
+        log.info("a rank died before reaching the end of the job: %s", error)
         return False
     return True
 

@@ -86,7 +86,7 @@ class MainRank:
             self.has_moved = True
         self._lead([rank for rank in after if not peers.has_died(rank)], peers, has_results=has_results)
         if self.is_main and before:
-            log.warning("rank %d has died at the end of the job, so rank %d is the main one", before[0], me)
+            log.warning("rank %d died at the end of the job, so rank %d is now the main rank", before[0], me)
 
     def _is_watched(self, rank: Rank) -> bool:
         """Return whether the death of a rank after the job fails the launch, or lets the supervisor repeat it."""
@@ -144,7 +144,7 @@ class MainRank:
             while not request.Test():
                 time.sleep(10 * NAP_S)
         except MPI.Exception:
-            say(f"rank {main} has died with the results of the job, before its program had ended")
+            say(f"rank {main} died while holding the job's results, before its program had finished")
             fail_launch(128 + signal.SIGKILL)
 
 

@@ -72,7 +72,7 @@ class PeerProcessWatch:
                 if self._closing.is_set():
                     return
         except Exception:
-            log.exception("this rank no longer watches another one; the keeper still watches all of them")
+            log.exception("this rank has stopped monitoring its peer; the keeper still monitors all ranks")
         finally:
             self._watch.close()
 

@@ -195,7 +195,10 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
 def _refusal_of_transport() -> Ending | None:
     """Return the ending of a job that has ULFM together with a transport that cannot have it, or None."""
     setting = forced_transport((), os.environ) if survives(os.environ) else None
-    why = f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which launches the job again"
+    why = (
+        f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which relaunches the job if a "
+        "rank dies"
+    )
     return None if setting is None else Ending(status=1, message=why)
 
 

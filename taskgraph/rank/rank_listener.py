@@ -75,7 +75,7 @@ class RankListener:
 
     def exit_as_dead(self, tombstone: Tombstone, status: int) -> None:
         """Exit at once: this rank was declared dead, and its results no longer count."""
-        log.warning("this rank leaves: it was declared dead (%s); status %d", tombstone.describe(), status)
+        log.warning("this rank is exiting: it was declared dead (%s); status %d", tombstone.describe(), status)
         exit_now(status)
 
     def on_tombstone(self, tombstone: Tombstone) -> None:

@@ -48,9 +48,9 @@ class Triage:
         # If the terminal is closed together with the launcher, every `print` raises an error until the keeper kills
         # this rank.
         if self.launcher_gone():
-            log.info("the launcher is gone, so this error does not count: %s", ending.describe())
+            log.info("the launcher is gone, so this error is ignored: %s", ending.describe())
             return None
         if ending.is_of_device and self.can_be_replaced():
-            say(f"the device of rank {self.rank} has failed with {ending.message}; the rank exits")
+            say(f"the device of rank {self.rank} failed with {ending.message}; the rank is exiting")
             os.kill(self.pid, signal.SIGKILL)  # its library may hang in any cleanup
         return ending

@@ -158,5 +158,5 @@ def _how_it_begins(sources: Sources, decision: Decision) -> Event | None:
         event = replace(event, details=(("relaunch", str(attempt.number)), *details))
         if cause := attempt.cause:
             return replace(event, kind="failure", text=cause)
-        return replace(event, kind="relaunch", text=f"the job is launched again, on {len(decision.live)} ranks")
+        return replace(event, kind="relaunch", text=f"the job was relaunched on {len(decision.live)} ranks")
     return None if decision.checkpoint is None else replace(event, text=f"from checkpoint {decision.checkpoint}")

@@ -34,9 +34,11 @@ def decode(content: bytes, where: str = "the file") -> Record:
         found = json.loads(content)
         number = found.get("format") if isinstance(found, dict) else None
         if type(number) is not int:
-            raise ValueError("it has no format")
+            raise ValueError("it has no format number")
         if number > FORMAT:
-            raise UsageError(f"{where} is a record of format {number}, and this taskgraph reads {FORMAT}: upgrade it")
+            raise UsageError(
+                f"{where} is a record of format {number}, but this version reads format {FORMAT}: upgrade taskgraph"
+            )
         record = typed_json.convert(Record, found, is_bounded=True)
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{where} is not the record of a taskgraph job, or is damaged: {error}") from None

@@ -64,7 +64,7 @@ class Stragglers:
         if self.slower < 2:
             longer = f"{percent(self.slower - 1)} longer"
         else:
-            longer = f"{self.slower:.1f} times as long" if self.slower < 20 else "nearly alone"
+            longer = f"{self.slower:.1f} times as long" if self.slower < 20 else "over 20 times longer"
         how = f"it computes {longer}" if is_one else f"the slowest computes {longer}"
         load = f", with {self.tasks} tasks in place of {self.usual_tasks}" if self.tasks > self.usual_tasks else ""
         waits = f"they wait {percent(self.waiting)} of the time"

@@ -148,7 +148,7 @@ class HostDir:
             try:
                 path.mkdir(mode=0o700)
             except FileExistsError:
-                raise UsageError(f"{path} exists already: if the run that made it is over, remove it") from None
+                raise UsageError(f"{path} already exists: if the run that created it has ended, remove it") from None
             return path
 
         directory = cls(make_in_user_directory(make, base))

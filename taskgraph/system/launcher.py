@@ -268,8 +268,8 @@ def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:
     tasks = environ.get("SLURM_STEP_NUM_TASKS", "1")
     if tasks != "1" and environ.get("SLURM_PROCID") == "0":
         log.warning(
-            "srun has started %s processes without PMI, so each is a job of its own. To make them one job, "
-            "give srun --mpi=pmix or --mpi=pmi2, or use 'taskgraph run'",
+            "srun has started %s processes without PMI, so each is a job of its own. To make them one job, pass "
+            "--mpi=pmix or --mpi=pmi2 to srun, or use 'taskgraph run'",
             tasks,
         )
 

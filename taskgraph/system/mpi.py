@@ -133,8 +133,9 @@ def open_communicator(*, is_first: bool = True, needs_threads: bool = False) -> 
     communicator.Set_errhandler(MPI.ERRORS_RETURN)
     if too_late and communicator.rank == 0 and has_other_users():
         log.warning(
-            "MPI was started before the job, so its ranks listen for TCP connections, also from other users of this "
-            "machine: start the job with 'taskgraph run' or 'mpirun --mca btl ^tcp', or import mpi4py.MPI after start()"
+            "MPI was started before the job, so its ranks listen for TCP connections, including those from other users "
+            "of this machine: start the job with 'taskgraph run' or 'mpirun --mca btl ^tcp', or import mpi4py.MPI "
+            "after start()"
         )
     return communicator
 

@@ -79,7 +79,7 @@ class SupervisedAttempt:
         """Decode the option. Raises UsageError if no supervisor wrote it."""
         match = _TEXT.fullmatch(text)
         if match is None:
-            raise UsageError(f"supervised={text!r} is not for you to set: 'taskgraph run' sets this option itself")
+            raise UsageError(f"supervised={text!r} is an internal option: only 'taskgraph run' may set it")
         return cls(int(match[1]), match[4], Path(match[6]), int(match[5] or 0), bool(match[2]), int(match[3] or 0))
 
     @classmethod

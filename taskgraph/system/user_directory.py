@@ -127,7 +127,7 @@ def shared_memory() -> Path:
         if not path.is_absolute() or not path.is_dir():
             raise UsageError(
                 f"TASKGRAPH_DIRECTORY={chosen!r} is not the absolute path of a directory on {socket.gethostname()}: "
-                "name one that each host has for itself, best in memory"
+                "choose one that is local to each host, preferably in memory"
             )
         return path
     return SHARED_MEMORY if _is_tmpfs(SHARED_MEMORY) else Path(tempfile.gettempdir())
@@ -155,7 +155,7 @@ def _find_or_make(base: Path) -> Path:
             taken.append(path)
         except OSError as error:
             raise UsageError(
-                f"{path} cannot be made ({error}): set TASKGRAPH_DIRECTORY to a directory that you may write"
+                f"{path} cannot be created ({error}): set TASKGRAPH_DIRECTORY to a writable directory"
             ) from error
         else:
             if taken:
@@ -176,7 +176,7 @@ def _describe_owner(path: Path) -> str:
         user = pwd.getpwuid(status.st_uid).pw_name
     except KeyError:
         user = str(status.st_uid)
-    return f"{path} is in the way: user {user} made it"
+    return f"{path} is in the way: user {user} created it"
 
 
 def _mounts() -> list[tuple[Path, str]]:

@@ -28,5 +28,5 @@ def carry_out(verb: Verb, record: Record, coordinator: Coordinator, rank: Rank) 
         stop = etcd_keys.request_stop(StopRequested(rank, STOPPED_BY_USER))
         coordinator.write((stop if verb == "stop" else etcd_keys.ask_for(JobRequest.SAVE)).entries)
     except CoordinatorError as error:
-        return Answer(now, f"its etcd does not take the request: {error}", is_refused=True)
+        return Answer(now, f"its etcd did not accept the request: {error}", is_refused=True)
     return Answer(now)

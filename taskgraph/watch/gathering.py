@@ -112,4 +112,4 @@ def _without_etcd() -> Iterator[None]:
     try:
         yield
     except TaskgraphError as error:
-        log.debug("the record does without etcd: %s", error)
+        log.debug("the record is kept without etcd: %s", error)

@@ -71,7 +71,7 @@ class Outlet:
                 self._run_once(is_over=is_over)
             except CheckpointError as error:
                 if self.is_kept and not self._has_failed:  # the checkpoints have a warning of their own
-                    log.warning("the record of the job is not written: %s", error)
+                    log.warning("the record of the job could not be written: %s", error)
                 self._has_failed = True
             if is_over:
                 return

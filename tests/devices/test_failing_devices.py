@@ -57,7 +57,7 @@ def train(tmp_path, env):
 def test_a_device_that_fails_once_costs_a_relaunch(train):
     done = train(1, "once")
     assert (done.status, results(done)) == (0, results(train())), done
-    assert re.search("a device on .* has failed with AcceleratorError: .*ECC.*: launching it again", done.stderr)
+    assert re.search("a device on .* failed with AcceleratorError: .*ECC.*: launching it again", done.stderr)
 
 
 @pytest.mark.soak
@@ -98,7 +98,8 @@ def test_a_timeout_costs_a_relaunch_and_blames_no_host(tmp_path):
         dist.destroy_process_group()
     """
     done = run(write(tmp_path, source), flags=["--torch"])
-    assert (done.status, "goes on at step 2" in done.stderr, "has failed with" in done.stderr) == (0, True, False), done
+    assert (done.status, "goes on at step 2" in done.stderr) == (0, True), done
+    assert not re.search(r"a (device|rank) on \S+ failed with", done.stderr), done
 
 
 def test_a_job_that_gives_up_first_writes_its_snapshots(tmp_path):

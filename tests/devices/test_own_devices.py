@@ -135,7 +135,7 @@ def test_a_device_is_asked_for_by_its_library():
 def test_the_tasks_of_a_broken_device_go_on_with_the_same_bits_on_another(env, expected):
     done = run(PROGRAM, ranks=3, flags=IN_PLACE, env=env | {"BREAKS": "1 in 5"}, backups=1, ranks_per_host=1)
     assert (done.status, done.stdout) == (0, expected), done
-    assert "the device of rank 1 has failed" in done.stderr and "relaunch" not in done.stderr
+    assert "the device of rank 1 failed" in done.stderr and "relaunch" not in done.stderr
 
 
 @pytest.mark.torch

@@ -76,7 +76,7 @@ def test_a_failure_that_etcd_does_not_come_back_for_ends_the_job_with_that_messa
     job.wait_for_line("epoch 5$", LIMIT_S)
     users.kill()
     done = job.finish(LIMIT_S)
-    assert done.stderr.count("and a failure waits to be recovered from (status 1)") == 1, done
+    assert done.stderr.count("and the job needs it to recover from a failure (status 1)") == 1, done
     assert "result" not in done.stdout
     assert "status 0" not in done.stdout
 
@@ -104,7 +104,7 @@ def test_a_job_goes_on_beside_an_etcd_that_is_full_and_a_death_waits_for_space(m
         job.wait_for_line("epoch 5$", LIMIT_S)
         channel = EtcdChannel(EtcdAccess(endpoints=(endpoint,), timeout_s=LIMIT_S))
         fill(channel)
-        job.wait_for_line("takes no writes, its database is over its quota", LIMIT_S)
+        job.wait_for_line("rejects writes because its database is over its quota", LIMIT_S)
         make_space(channel)
         channel.close()
         assert_right(job.finish(LIMIT_S), 60)
@@ -160,7 +160,7 @@ def test_a_failure_after_etcd_was_wiped_ends_the_job_with_that_message(mpirun, u
     wipe(users)
     job.wait_for_line("etcd is lost", LIMIT_S)
     done = job.finish(LIMIT_S)
-    assert done.stderr.count("a failure cannot be recovered from (status 1)") == 1, done
+    assert done.stderr.count("the job cannot recover from a failure (status 1)") == 1, done
     assert "result" not in done.stdout
 
 

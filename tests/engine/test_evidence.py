@@ -64,7 +64,7 @@ def test_a_fault_in_a_thread_of_ours_costs_its_rank_and_not_the_job(mpirun):
     assert_right(done, 20)
     line = failure_line(done)
     assert "rank 1 on host" in line
-    assert "reported itself: RuntimeError: a fault of ours" in line
+    assert "reported its own failure: RuntimeError: a fault of ours" in line
 
 
 @pytest.mark.soak

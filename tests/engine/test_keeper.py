@@ -185,7 +185,7 @@ def test_of_two_keepers_of_one_host_the_second_leaves(there: Machine) -> None:
         check=True,
         capture_output=True,
     )
-    assert b"there is a keeper already" in again.stderr
+    assert b"a keeper is already running" in again.stderr
     assert read_process(host.keeper) == first
     assert alive(first)
 

@@ -144,7 +144,7 @@ def test_names_that_a_stranger_has_taken_are_left_to_him_and_he_is_named_once(
     mallory.does(take_names)
     taken = shared / f"taskgraph-{victim.uid}"
     assert victim.does(begin_a_job) == str(
-        [f"{taken} is in the way: user {mallory.name} made it: the files of this job are in {taken}.2"]
+        [f"{taken} is in the way: user {mallory.name} created it: the files of this job are in {taken}.2"]
     )
     assert {path.owner() for path in shared.iterdir()} == {mallory.name}, "the victim leaves nothing"
 
@@ -182,7 +182,7 @@ def test_a_job_runs_where_a_stranger_was_first_and_says_so(mallory: User, tmp_pa
     )
     assert done.returncode == 0, done
     assert done.stdout.count("came to its end") == 2, done
-    assert done.stderr.count(f"/dev/shm/taskgraph-0 is in the way: user {mallory.name} made it") == 1, done
+    assert done.stderr.count(f"/dev/shm/taskgraph-0 is in the way: user {mallory.name} created it") == 1, done
 
 
 def ports_of(pid: int) -> list[int]:

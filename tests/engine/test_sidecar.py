@@ -121,7 +121,7 @@ def test_an_outage_is_logged_once_and_ends_nothing(bench: Bench, caplog: pytest.
     bench.store.start()
     sidecar.run_once(0)
     said = [record.message.partition(";")[0] for record in caplog.records if record.levelname == "WARNING"]
-    assert said == ["etcd does not answer", "etcd answers again"]
+    assert said == ["etcd is not responding", "etcd is responding again"]
     assert bench.ends[0].all == []
     assert not sidecar.over
 

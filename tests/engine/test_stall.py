@@ -37,7 +37,7 @@ def test_a_computation_is_reported_once_with_its_task_and_stack(caplog):
     watch.watch(epoch)
     epoch.run()
     (report,) = reports(caplog)
-    assert "rank 3 has made no progress for 61 s: epoch 7, task 2 computes in its processor 0" in report
+    assert "rank 3 has made no progress for 61 s: epoch 7, task 2 is computing in its processor 0" in report
     assert "in compute" in report
 
 
@@ -47,7 +47,7 @@ def test_the_channel_that_a_rank_waits_for_is_named(caplog):
     watch.run(NOBODY, 0.0)
     watch.run(NOBODY, 60.0)
     (report,) = reports(caplog)
-    assert f"it waits for channel {ChannelId(0, 2, 'grad')}" in report
+    assert f"it is waiting for channel {ChannelId(0, 2, 'grad')}" in report
 
 
 def test_a_task_that_composes_for_long_is_named_though_its_last_graph_has_channels(caplog):
@@ -58,7 +58,7 @@ def test_a_task_that_composes_for_long_is_named_though_its_last_graph_has_channe
     watch.run(NOBODY, 0.0)
     watch.run(NOBODY, 60.0)
     (report,) = reports(caplog)
-    assert "epoch 7, task 2 runs code outside of its processors" in report
+    assert "epoch 7, task 2 is running code outside of its processors" in report
 
 
 def test_progress_begins_the_count_anew_and_zero_turns_it_off(caplog):

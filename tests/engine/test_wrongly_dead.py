@@ -74,7 +74,7 @@ def test_a_rank_that_was_stopped_and_replaced_leaves_when_it_goes_on(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=[25, 0.1, f"1:5:signal={signal.SIGSTOP}"], ulfm=True)
     job.wait_for_line("phase=restored", LIMIT_S)
     os.kill(job.ranks()[1], signal.SIGCONT)
-    job.wait_for_line("this rank leaves: it was declared dead", LIMIT_S)
+    job.wait_for_line("this rank is exiting: it was declared dead", LIMIT_S)
     done = job.finish(LIMIT_S)
     assert_right(done, 25)
     assert "rank 1 status" not in done.stdout
@@ -86,8 +86,8 @@ def test_a_rank_that_is_cut_off_from_etcd_hears_over_mpi_that_it_is_dead(mpirun)
     job = mpirun.start(PROGRAM, ranks=3, args=[50, 0.1, "1:5:cut"], env=env, ulfm=True)
     keeper = int(job.wait_for_line(r"keeper (\d+)", LIMIT_S)[1])
     try:
-        job.wait_for_line("its host fell silent", LIMIT_S)
-        job.wait_for_line("this rank exits: rank 0 reports that the job has moved on without it", LIMIT_S)
+        job.wait_for_line("its host stopped responding", LIMIT_S)
+        job.wait_for_line("this rank is exiting: rank 0 reports that the job has moved on without it", LIMIT_S)
     finally:
         os.kill(keeper, signal.SIGCONT)
     done = job.finish(LIMIT_S)

@@ -117,8 +117,8 @@ def test_a_failure_says_why_and_what_to_do(machine):
     assert "none of apt-get, micromamba, mamba and conda is on PATH" in get_etcd().output
     script(machine.path / "apt-get", NO_NETWORK)
     said = get_etcd().output
-    assert "Temporary failure resolving" in said and "put its file etcd on PATH" in said
-    assert "Name another directory" in get_etcd(machine.path / "apt-get/below").output
+    assert "Temporary failure resolving" in said and "put its etcd executable on PATH" in said
+    assert "Choose another directory" in get_etcd(machine.path / "apt-get/below").output
 
 
 def test_the_shell_script_works_before_taskgraph_is_installed(machine):

@@ -30,7 +30,7 @@ def test_a_host_is_broken_if_it_fails_a_relaunch_or_its_device_fails_twice(attem
 
 
 def test_a_device_that_fails_before_the_job_starts_is_no_error_of_the_program():
-    assert after([ended(None, OF_DEVICE)], 5) == Relaunch("a device on a has failed with ECC")
+    assert after([ended(None, OF_DEVICE)], 5) == Relaunch("a device on a failed with ECC")
 
 
 def test_the_failure_of_a_device_is_the_cause_of_others_whatever_the_clocks_say():

@@ -77,7 +77,7 @@ def test_the_decision_and_the_tombstone_of_a_large_job_are_small():
 
 def test_a_signal_to_all_ranks_makes_one_event_and_a_second_signal_another():
     def key(rank: int, count: int) -> tuple[str, ...]:
-        write = etcd_keys.request_stop(StopRequested(rank, "it got SIGUSR1", count))
+        write = etcd_keys.request_stop(StopRequested(rank, "it received SIGUSR1", count))
         assert write.absent == tuple(write.entries)
         return write.absent
 

@@ -48,7 +48,7 @@ def test_no_failure_costs_more_than_the_limit_and_the_price_is_told_once(step_s,
 
 def test_steps_that_are_longer_than_the_limit_are_named():
     _, (news,) = follow(LossLimit(5, has_backups=False), 7.8, 0.2)
-    assert "max_lost_s=5 cannot be kept: a failure may cost 8 s" in news
+    assert "max_lost_s=5 cannot be met: a failure may cost 8 s" in news
     assert "a snapshot takes 0.2 s, at most 2.5 % of the time" in news
 
 

@@ -62,7 +62,7 @@ def test_the_task_that_ran_at_the_end_of_each_attempt_is_named():
     attempts = [attempt(boundary=3, working=frozenset(tasks)) for tasks in ([1], [0, 2], [2], [1, 2])]
     given_up = after(attempts, 9)
     assert isinstance(given_up, GiveUp)
-    assert "made no progress. Each time task 2 was running" in given_up.why
+    assert "made no progress. Task 2 was running" in given_up.why
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,10 @@ def test_the_task_that_ran_at_the_end_of_each_attempt_is_named():
         (-15, {"hung": True}, Done(0)),
         (-6, {}, Done(0)),  # the launcher crashed when all was over
         (139, {"cut_off": True}, Done(139)),
-        (0, {"cut_off": True}, Relaunch("a rank was killed before the program was over")),
-        (137, {"cut_off": True}, Relaunch("a rank was killed before the program was over")),
+        (0, {"cut_off": True}, Relaunch("a rank was killed before the program had finished")),
+        (137, {"cut_off": True}, Relaunch("a rank was killed before the program had finished")),
         (0, {"cut_off": True, "program_status": 5}, Done(5)),
-        (-9, {"cut_off": True}, Relaunch("the launcher was killed by signal 9 before the program was over")),
+        (-9, {"cut_off": True}, Relaunch("the launcher was killed by signal 9 before the program had finished")),
         (-15, {"cut_off": True, "interrupted": 15}, GiveUp(143, "ended by signal 15")),
     ],
 )
@@ -148,7 +148,7 @@ def test_who_interrupts_a_job_does_not_want_it_launched_again(status, reached, m
 
 
 def test_who_interrupts_a_job_that_then_stops_is_told_that_it_did():
-    stopped = Ending(status=STOPPED_EARLY, message="rank 0 was told to end the job")
+    stopped = Ending(status=STOPPED_EARLY, message="rank 0 was asked to stop the job")
     assert after([attempt(interrupted=15, met=True, ending=stopped)], 5) == Done(STOPPED_EARLY, stopped.describe())
 
 

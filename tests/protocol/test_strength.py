@@ -157,5 +157,5 @@ def test_stacks_have_only_the_threads_of_the_program_and_the_odd_one_first():
         '  File "std", line 1, in f',
         "ranks 0, 1:",
         '  File "fit.py", line 1, in f',
-        "  waits within taskgraph",
+        "  waiting in taskgraph",
     ]

@@ -47,7 +47,7 @@ def test_an_unknown_field_is_skipped_and_a_missing_one_has_its_default():
     "text", ["", "[]", "{}", '{"name": 1}', '{"name": "a", "centre": [1]}', pytest.param("[" * 100_000, id="deep")]
 )
 def test_other_text_is_refused_with_the_name_of_the_type(text):
-    with pytest.raises(ValueError, match="is no Shape"):
+    with pytest.raises(ValueError, match="is not a valid Shape"):
         loads(Shape, text)
 
 

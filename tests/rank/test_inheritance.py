@@ -135,6 +135,6 @@ def test_a_directory_that_cannot_be_read_is_left_alone(tmp_path: Path):
 
 def test_an_option_that_no_supervisor_wrote_is_refused():
     for text in ("", "1:x:/tmp", "1:0123456789abc:relative", "99999:0123456789abc:/tmp"):
-        with pytest.raises(ValueError, match="not for you to set"):
+        with pytest.raises(ValueError, match="an internal option"):
             SupervisedAttempt.decode(text)
     assert SupervisedAttempt.decode(f"3:{RUN_ID}:/dev/shm/x").encode() == f"3:{RUN_ID}:/dev/shm/x"

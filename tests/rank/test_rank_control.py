@@ -52,7 +52,7 @@ def test_without_failures_nobody_waits_for_an_etcd_that_is_away(caplog):
     away(sidecar)
     rank.conclude(0, 0)
     sidecar.ask_end.assert_not_called()
-    assert "etcd does not answer" in caplog.text
+    assert "etcd is not responding" in caplog.text
 
 
 @pytest.mark.parametrize("has_etcd", [True, False])
@@ -70,7 +70,7 @@ def test_an_etcd_that_was_wiped_is_not_waited_for(caplog):
     away(sidecar, wiped=True)
     rank.conclude(0, 0)
     sidecar.ask_end.assert_not_called()
-    assert "etcd does not answer" in caplog.text
+    assert "etcd is not responding" in caplog.text
 
 
 def test_an_end_that_etcd_is_slow_to_take_holds_nobody_up_without_failures(monkeypatch, caplog):

@@ -55,7 +55,7 @@ def test_when_the_launcher_is_killed_after_the_jobs_the_program_runs_again():
         kill_launcher(job)
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
-    assert "before the program was over: launching it again" in done.stderr
+    assert "before the program had finished: launching it again" in done.stderr
     assert results(done.stdout) == 2 * RESULTS
     assert "the program is done" in done.stdout  # it may run for longer than a launcher may hang
 
@@ -67,7 +67,7 @@ def test_when_the_process_with_the_result_is_killed_after_the_jobs_the_program_r
         os.kill(job.ranks()[0], signal.SIGKILL)
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
-    assert "a rank was killed before the program was over: launching it again" in done.stderr
+    assert "a rank was killed before the program had finished: launching it again" in done.stderr
     assert results(done.stdout) == 2 * RESULTS
 
 

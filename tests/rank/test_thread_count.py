@@ -124,7 +124,7 @@ def test_every_launcher_gives_the_same_bits_also_after_a_kill(arguments, threads
     killed = launch(*TASKGRAPH, "run", "-n", 2, *program, TASKGRAPH_FAULTS="kill rank=1 epoch=1")
     assert killed.stdout == alone.stdout
     assert "fault injected" in killed.stderr
-    assert "bits of the result" not in killed.stderr
+    assert "rounding may change" not in killed.stderr
 
 
 @pytest.mark.soak

@@ -331,11 +331,11 @@ ONE_HOST = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
         ("tg.Job, tg.steps", {}, None),
         ("tg.run", {}, None),
         ("", {}, None),
-        ("tg.steps", {}, "shows only tg.steps"),
+        ("tg.steps", {}, "appears to use only tg.steps"),
         ("tg.Job", {"OMPI_MCA_mpi_ft_enable": "0"}, "mpi_ft_enable is off"),
         ("tg.Job", {"OMPI_NUM_APP_CTX": "2"}, "several programs"),
         ("tg.Job", {"OMPI_MCA_pml": "ucx"}, "ULFM does not work with pml ucx"),
-        ("tg.Job", {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "TCP in place of Omni-Path"),
+        ("tg.Job", {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "TCP instead of Omni-Path"),
     ],
 )
 def test_a_program_gets_waiters_unless_ulfm_would_harm_it(tmp_path, monkeypatch, source, environ, reason):

@@ -83,7 +83,7 @@ class StacksOnRequest:
 def read_stacks(directory: HostDir, ranks: Mapping[int, Process]) -> dict[int, str]:
     """Return the stack of each rank, by its index on this host."""
     return {
-        index: shorten(dump, _is_ours, _is_standard) if dump else "  does not answer a signal"
+        index: shorten(dump, _is_ours, _is_standard) if dump else "  did not respond to a signal"
         for index, dump in dump_stacks(directory, ranks, _PATIENCE_S).items()
     }
 

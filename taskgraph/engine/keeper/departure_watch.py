@@ -70,7 +70,7 @@ class DepartureWatch:
         living = {entry.index: entry.process for entry in read_roster(self._directory) if not entry.left}
         for index, process in living.items():
             if departure.is_passed_by(self._ranks[ranks[index]]):
-                return _end_job(coordinator, departure.describe(ranks[index], "has continued in it"), process)
+                return _end_job(coordinator, departure.describe(ranks[index], "has continued the loop"), process)
         in_step = {index: one for index, one in living.items() if departure.is_in_step_of(self._ranks[ranks[index]])}
         dumps = dump_stacks(self._directory, in_step) if in_step else {}
         if self._counters() != self._ranks:  # a stack may be of a later step
@@ -78,7 +78,7 @@ class DepartureWatch:
         for index, dump in dumps.items():
             for stack in threads_of(dump):
                 if departure.is_missed_at(stack, linecache.getline):
-                    does = f"is within the last of them, in line {stack[-1].line} of {stack[-1].file}"
+                    does = f"is still in the last of those steps, in line {stack[-1].line} of {stack[-1].file}"
                     return _end_job(coordinator, departure.describe(ranks[index], does), living[index])
         return None
 

@@ -96,11 +96,11 @@ class EtcdKeeping:
             return self._server.process
         if time.monotonic() < self._not_before:
             return None
-        log.warning("the etcd of this job has ended: restarting it on its data")
+        log.warning("the etcd of this job has exited: restarting it with its existing data")
         try:
             return self._run(server, self._restart_s, ()).process
         except (CoordinatorError, UsageError) as error:
-            log.error("the etcd of this job does not restart: %s", error)
+            log.error("the etcd of this job failed to restart: %s", error)
             self._not_before = time.monotonic() + _PAUSE_S
             self._restart_s = min(2 * self._restart_s, LONGEST_START_S)
             return None

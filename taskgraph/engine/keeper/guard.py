@@ -103,8 +103,8 @@ class KeeperGuard:
             return self.EVERY_S  # the first keeper is still starting
         if self._left == 0:
             log.error(
-                "taskgraph's monitor process on this host (the keeper) keeps dying and is not restarted any more; see "
-                "%s",
+                "taskgraph's monitor process on this host (the keeper) keeps dying and will not be restarted again; "
+                "see %s",
                 self._directory.log,
             )
             return math.inf

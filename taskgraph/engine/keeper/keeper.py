@@ -114,7 +114,7 @@ class Keeper:
                 while not self._run_once():
                     self._host.wait(self._patience_s())
             except Exception:
-                log.exception("a bug in the keeper: it continues, because no other process cleans up")
+                log.exception("internal error in the keeper; it continues, because no other process cleans up")
                 time.sleep(_BUG_WAIT_S)
             else:
                 break
@@ -321,7 +321,7 @@ class Keeper:
             access = etcd.begin(own_addresses() if self._spec.several_machines else ())
             write_atomically(self._directory.etcd_access, access.encode())
         except TaskgraphError as error:
-            log.error("the job's etcd does not start: %s", error)
+            log.error("the job's etcd failed to start: %s", error)
             write_atomically(self._directory.problem, str(error))
 
     def _join(self) -> None:
@@ -425,11 +425,11 @@ def keep(path: str) -> None:
         directory = HostDir.open(path)
         locked = lock(directory.keeper_lock)
         if locked is None:
-            log.info("there is a keeper already")
+            log.info("a keeper is already running")
             return
         write_process(directory.keeper, Process.current())
         spec = KeeperSpec.decode(directory.spec.read_text(encoding="utf-8"))
     except (UsageError, FileNotFoundError) as error:
-        log.info("this host needs no keeper any more: %s", error)
+        log.info("this host no longer needs a keeper: %s", error)
         return
     Keeper(directory, spec).run()

@@ -56,7 +56,7 @@ class StatusRelay:
                 if self._has_others():
                     self._answer(is_last=is_over)
             except TaskgraphError as error:
-                log.debug("the status of this host is not sent: %s", error)
+                log.debug("the status of this host could not be sent: %s", error)
 
     def _answer(self, *, is_last: bool) -> None:
         wanted = None if is_last else self._coordinator.read(STATUS_WANTED).get(STATUS_WANTED)

@@ -75,7 +75,7 @@ class EtcdState:
         """Record why etcd refuses all writes, or an empty string if it takes them; `now` in seconds."""
         if bool(why) != self.full:
             self._full_since = now if why else None
-            why = f"{why}; no failure is recovered until etcd takes writes" if why else "etcd takes writes again"
+            why = f"{why}; no failure is recovered until etcd takes writes" if why else "etcd accepts writes again"
             log.warning("%s", why)
 
     def set_away(self, away: bool, now: float) -> None:
@@ -87,7 +87,7 @@ class EtcdState:
         """Record that etcd no longer has the keys of this run. The job runs on without etcd until a rank fails."""
         if not self.wiped:
             self.wiped = True
-            log.warning("etcd is lost, the job runs without it until the next failure: %s", why)
+            log.warning("etcd is lost; the job continues, but cannot recover from another failure: %s", why)
 
     def give_up(self, now: float, failing: bool) -> Ending | None:
         """Return the ending if this sidecar has to end the job because of etcd, else None.
@@ -104,7 +104,7 @@ class EtcdState:
             return self._give_up_full(now, failing)
         over = self._ended_by_another(now)
         if self.wiped:
-            ending = Ending(status=1, message=f"{WIPED}; a failure cannot be recovered from")
+            ending = Ending(status=1, message=f"{WIPED}; the job cannot recover from a failure")
             return ending if failing or over else None
         own, lost_after_s = self._patience.own, self._patience.lost_after_s
         away_s = now - (self._away_since or now)
@@ -113,7 +113,7 @@ class EtcdState:
         ):
             return None
         whose = "the job's own etcd" if own else "etcd"
-        why = ", and a failure waits to be recovered from" if failing or over else ""
+        why = ", and the job needs it to recover from a failure" if failing or over else ""
         return Ending(status=1, message=f"{whose} has not answered for {away_s:.0f} s{why}", lost=own)
 
     def _give_up_full(self, now: float, failing: bool) -> Ending | None:
@@ -122,7 +122,7 @@ class EtcdState:
         full_s = now - self._full_since
         if full_s <= self._patience.lost_after_s:
             return None
-        why = f"etcd has taken no writes for {full_s:.0f} s, and a failure waits to be recovered from"
+        why = f"etcd has accepted no writes for {full_s:.0f} s, and the job needs it to recover from a failure"
         return Ending(status=1, message=why, lost=self._patience.own)
 
     def suspended(self, now: float) -> None:

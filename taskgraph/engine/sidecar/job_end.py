@@ -280,7 +280,7 @@ class JobEnd:
                     raise RunWiped(WIPED)
                 self.process(EndRequested(request.ending), request)
             except CoordinatorUnreachable as error:
-                log.debug("writing the end of the job is tried again: %s", error)
+                log.debug("retrying to record the end of the job: %s", error)
                 return
             except RunWiped as error:
                 self._etcd.lose(str(error))

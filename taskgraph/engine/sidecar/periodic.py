@@ -66,7 +66,7 @@ class Schedule:
                 try:
                     due = self._at_tick(now, task.run(coordinator, now))
                 except CoordinatorUnreachable as error:
-                    log.debug("%s is tried again: %s", type(task).__name__, error)
+                    log.debug("retrying %s: %s", type(task).__name__, error)
                     due = now + RETRY_S
                 self._due[task] = due
             limit_s = min(limit_s, due - now)

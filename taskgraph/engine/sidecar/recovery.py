@@ -213,7 +213,7 @@ class Recovery:
             try:
                 done = coordinator.write(write.entries, absent=write.absent)
             except CoordinatorUnreachable as error:
-                log.debug("recovery waits for etcd: %s", error)
+                log.debug("recovery is waiting for etcd: %s", error)
                 self._retry_at = self._clock() + RETRY_S
                 return
             trace.reached("recovery.written")

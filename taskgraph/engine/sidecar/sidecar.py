@@ -193,7 +193,7 @@ class Sidecar:
                 ):
                     return False
             except Exception as unwritten:  # the exit of the process is noticed too
-                log.debug("%s cannot report itself: %s", self._sidecar_id, unwritten)
+                log.debug("%s cannot report its own failure: %s", self._sidecar_id, unwritten)
         self._on_bug(error)
         return True
 
@@ -252,9 +252,9 @@ class Sidecar:
         if self.over:
             return
         if isinstance(event, Unreachable):
-            log.warning("etcd does not answer; the job continues without it: %s", event.why)
+            log.warning("etcd is not responding; the job continues without it: %s", event.why)
         else:
-            log.warning("etcd answers again")
+            log.warning("etcd is responding again")
 
     def _process_end_event(self, event: EndEvent) -> None:
         if isinstance(event, RunIsAnothers):

@@ -70,11 +70,11 @@ class StallWatch:
         running, awaited, caller = runner.running, runner.awaited(), runner.caller
         if running is not None:
             name = getattr(running.compute, "__qualname__", type(running.compute).__name__)
-            doing = f"task {running.task} computes in its processor {running.index} ({name})"
+            doing = f"task {running.task} is computing in its processor {running.index} ({name})"
         elif caller is not None:
-            doing = f"task {caller} runs code outside of its processors"
+            doing = f"task {caller} is running code outside of its processors"
         elif awaited:
-            doing = f"it waits for {' and '.join(f'channel {channel}' for channel in awaited[:3])}"
+            doing = f"it is waiting for {' and '.join(f'channel {channel}' for channel in awaited[:3])}"
             doing += f" and {len(awaited) - 3} more" if len(awaited) > 3 else ""
         else:
             doing = "it is between two epochs"

@@ -165,8 +165,8 @@ class Balancing:
         if share >= WAITS_SHARE and report.is_protected and not (self._config.lookahead or self._has_named_lookahead):
             self._has_named_lookahead = True
             self._control.advise(
-                f"each rank waits for at least {percent(share)} of its time until all others have finished the epoch: "
-                "give the Job lookahead=16, which lets a rank continue as soon as it has its values, with the same "
+                f"each rank spends at least {percent(share)} of its time waiting for the others to finish the epoch: "
+                "pass lookahead=16 to the Job, which lets a rank continue as soon as it has its values, with the same "
                 "result"
             )
 
@@ -180,7 +180,7 @@ class Balancing:
         elif not self._has_advised and imbalance.saved_s * imbalance.epochs_left >= _WORTH_A_WORD_S:
             self._has_advised = True
             is_in_blocks = self._decision.is_first and not self._decision.weights
-            remedy = "give the Job balance=True" + ", or weights=" * is_in_blocks
+            remedy = "pass balance=True to the Job" + ", or weights=" * is_in_blocks
             if self._config.balance:
                 remedy = "no task moves while the job is NOT PROTECTED"
             self._control.advise(

@@ -86,5 +86,7 @@ class LongStrides:
         lookahead = shortened(decision.lookahead, epochs)
         if not self._has_asked and stride_length(lookahead) < stride_length(decision.lookahead):
             self._has_asked = True
-            self._warn("lookahead", f"the lookahead is reduced to {lookahead}, to keep max_lost_s={self._limit_s:g}")
+            self._warn(
+                "lookahead", f"the lookahead was reduced to {lookahead} to stay within max_lost_s={self._limit_s:g}"
+            )
             self._control.ask_move(decision.generation, Shorten(lookahead))

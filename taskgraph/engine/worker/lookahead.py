@@ -112,8 +112,8 @@ class Lookahead:
             if paths:
                 self._replicas.note_unprotected(
                     f"{paths[0]} of task {replica.id}",
-                    "different after the job has repeated its last epochs, which other ranks had run past: it depends "
-                    "on the clock, on random numbers, or on state that is not protected",
-                    "Run the job once with TASKGRAPH_REHEARSE=1 to find such state, or let all tasks call shutdown",
+                    "different after the job repeated its last epochs, which other ranks had run past: it depends on "
+                    "the clock, on random numbers, or on state that is not protected",
+                    "Run the job once with TASKGRAPH_REHEARSE=1 to find such state, or call shutdown in all tasks",
                 )
                 return

@@ -66,7 +66,7 @@ class ResultExchange:
             try:
                 self.known[task] = [] if result is None else self._codec.encode(result)
             except CannotPickle as error:
-                log.warning("job.results[%d] is None: what exit has returned cannot be pickled: %s", task, error)
+                log.warning("job.results[%d] is None: the return value of exit cannot be pickled: %s", task, error)
                 self.known[task] = []
         if self._only_main and self._transport is not None and self._main == self._rank:
             for rank in self._decision.live:

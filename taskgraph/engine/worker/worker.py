@@ -243,11 +243,11 @@ class Worker:
         waiting = [replica.id for replica in self.primaries if replica.calls.is_due(committed - 1)]
         if not waiting or self._replicas.shutdowns.callback is not None:  # the error of a call names it
             return
-        calls = f"the on_commit calls of {tasks_as_text(waiting)} that still wait, up to epoch {committed - 1},"
+        calls = f"the pending on_commit calls of {tasks_as_text(waiting)}, up to epoch {committed - 1},"
         if self._definition.config.checkpoint is not None:  # a resume repeats their epochs, and would make them twice
             say(f"{calls} are left to the run that resumes from the checkpoint")
             return
-        say(f"{calls} are made now, as far as the launcher leaves time")
+        say(f"{calls} are being made now, but the launcher may end the job before they finish")
         try:
             self._replicas.make_last_calls(committed)
         except Exception as error:
@@ -475,12 +475,12 @@ class Worker:
     def _dispute(self, action: do.Dispute) -> None:
         if action.is_repeated:
             raise UsageError(
-                f"{action.why}. Going back has not helped. Likely causes: the object is built without a seed, or "
+                f"{action.why}. Rolling back did not help. Likely causes: the object is built without a seed, or "
                 "changed outside ctx.update; an update is not deterministic; the hosts have different CPUs, GPUs or "
-                "libraries, or one of them is faulty; or an array has uninitialized bytes, from np.empty outside "
-                "build or from the padding of records"
+                "libraries, or one of them is faulty; or an array has uninitialized bytes, from np.empty outside build "
+                "or from the padding of records"
             )
-        say(f"{action.why}. The job goes back to the last state on which they agreed")
+        say(f"{action.why}. Rolling back to the last state on which they agreed")
         self._control.ask_move(self._member.generation, Disagreement(action.boundary, action.why))
 
     def _purge(self, action: do.Purge) -> None:

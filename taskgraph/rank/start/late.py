@@ -63,12 +63,12 @@ def _warning(waiting: Process) -> str | None:
     if late := sorted(here - arrived):
         who = f"{several('rank', late)} {'has' if len(late) == 1 else 'have'}"
     elif launched.size and len(here) < launched.size and here & {0, launched.size - 1}:
-        who = f"a rank on another host than {os.uname().nodename} has"
+        who = f"a rank on a host other than {os.uname().nodename} has"
     else:
         return None
     return (
-        f"{who} not come to tg.steps, {LATE_S} s after rank {min(arrived)}. The job waits, because all ranks have to "
-        "run the loop. If some ranks only serve tasks, as the workers of an MPIPool do, use tg.run instead"
+        f"{who} not come to tg.steps, {LATE_S} s after rank {min(arrived)}. The job is waiting, because all ranks have "
+        "to run the loop. If some ranks only serve tasks, as the workers of an MPIPool do, use tg.run instead"
     )
 
 

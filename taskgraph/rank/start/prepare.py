@@ -67,7 +67,7 @@ def warn_of_few_copies(config: Config, layout: Layout) -> None:
     fewest = layout.fewest_backups()
     if fewest < config.backups:
         log.warning(
-            "there are too few ranks for backups=%d: some task has %s",
+            "there are too few ranks for backups=%d: at least one task has %s",
             config.backups,
             f"only {fewest}" if fewest else "none",
         )

@@ -210,7 +210,7 @@ def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointSto
 
     def sees() -> bool | None:
         try:
-            return within(LIST_S, lambda: store.sees_heartbeat(site.attempt_id), f"{store.url} has not answered")
+            return within(LIST_S, lambda: store.sees_heartbeat(site.attempt_id), f"{store.url} did not respond")
         except CheckpointError as error:
             log.warning("NO CHECKPOINTS for now: %s. The job continues", error)
             return None

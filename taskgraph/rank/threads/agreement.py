@@ -102,7 +102,7 @@ class JobThreads:
             # A loop compares the versions of all its libraries with its checkpoint by itself.
             versions = bool(found or self._of_last_launch) or not self._needs.saves_process
             found = differences({before: stored, **places}, thread_setting=self._setting, with_versions=versions)
-        return f"the bits of the result may change: {'; '.join(found)}" if found else ""
+        return f"rounding may change the result: {'; '.join(found)}" if found else ""
 
     def _advice(self, count: int) -> str:
         """Describe how the threads could fit the cores of this machine better. Empty: they fit, or were chosen so."""
@@ -114,7 +114,7 @@ class JobThreads:
         if count == 1 and cores >= 2 * ranks and not (self._asked or self._of_environment):
             return (
                 f"the job uses {ranks} of {cores} cores, with one thread in each process: start more ranks, or set "
-                f"{fitting}, which may change the last bits"
+                f"{fitting}, which may change the last bits of the result"
             )
         return ""
 

@@ -186,7 +186,7 @@ def _program() -> list[str]:
 def _fork_with_ulfm(above: Sequence[Process]) -> Obstacle | None:
     """Turn ULFM on unless that has to wait for a job, and fork. Return the obstacle, or None in the child."""
     if not above or (library := obstacles.pmix_of(above[0])) is None:
-        return Obstacle("its launcher is not that of an Open MPI with ULFM", allows_ulfm=False)
+        return Obstacle("its launcher does not belong to an Open MPI with ULFM", allows_ulfm=False)
 
     # ULFM is turned on even if the fork below turns out to be impossible. That can differ from rank to rank, whereas
     # all ranks should initialize MPI with the same settings.

@@ -29,7 +29,7 @@ def _too_late(what: str) -> Obstacle:
 
 THREAD = _too_late("a thread was started")
 # --with-ft is no way out: a shell exits with 137 when its child is killed, and mpirun then returns that.
-WRAPPER = Obstacle("mpirun starts Python through another program", "let that program exec Python", False)
+WRAPPER = Obstacle("mpirun starts Python through another program", "make that program exec Python", False)
 _DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
 """jemalloc, which pyarrow and so pandas load, frees memory in this thread. It keeps working without it after a fork."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
@@ -41,11 +41,11 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
     if from_environment("waiter", environ) == 0:
         return Obstacle(f"{variable_of('waiter')} is off")
     if ULFM in environ and not survives(environ):
-        return Obstacle("mpi_ft_enable is off", "leave that setting out", False)
+        return Obstacle("mpi_ft_enable is off", "remove that setting", False)
     if environ.get("OMPI_NUM_APP_CTX", "1") != "1":
-        return Obstacle("mpirun has started several programs", "give mpirun the option --with-ft ulfm", False)
+        return Obstacle("mpirun has started several programs", "pass --with-ft ulfm to mpirun", False)
     if shows_steps(program):
-        return Obstacle("the source of its driver shows only tg.steps")
+        return Obstacle("its driver appears to use only tg.steps")
     if is_mpi_started():
         return _too_late("MPI was started")
 
@@ -56,7 +56,7 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
         return Obstacle(f"ULFM does not work with {setting}", allows_ulfm=False)
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
     if not is_on_one_machine and (device := lost_to_ulfm(fast_devices(), None)) is not None:
-        return Obstacle(f"with ULFM its messages would take TCP in place of {device}", allows_ulfm=False)
+        return Obstacle(f"with ULFM its messages would use TCP instead of {device}", allows_ulfm=False)
     return None
 
 

@@ -72,7 +72,7 @@ class PmixClient:
 
     def _call(self, function: str, *arguments: object) -> None:
         if (status := getattr(self._library, function)(*arguments)) not in (0, _OPERATION_SUCCEEDED):
-            raise OSError(f"{function} has returned {status}")
+            raise OSError(f"{function} returned {status}")
 
 
 def library_among(files: Iterable[str]) -> str | None:

@@ -68,7 +68,7 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
             elif reports_job_status:
                 _wait_for_others(client)
     except (OSError, AttributeError) as error:
-        say(f"a rank has ended, and mpirun cannot be told ({error}), so the job ends: start it with --with-ft ulfm")
+        say(f"a rank has ended, and mpirun cannot be notified ({error}), so the job ends: start it with --with-ft ulfm")
         _end_with(status or 1)
     _end_with(status)
 

@@ -21,7 +21,10 @@ def summary(record: Record) -> list[str]:
     if not record.time.samples:
         return []
     stragglers = find_stragglers(record.ranks)
-    lines = [f"{duration(record.running_s)} in all: {shares(record.time)}", *([str(stragglers)] if stragglers else [])]
+    lines = [
+        f"{duration(record.running_s)} in total: {shares(record.time)}",
+        *([str(stragglers)] if stragglers else []),
+    ]
     return [notice(line) for line in lines]
 
 
@@ -44,4 +47,4 @@ def cost_of_relaunch(event: Event, record: Record) -> str:
     again = f", and the {record.position.unit}s up to about {reached} are repeated" if reached > event.step else ""
     if again and event.where:
         again = f", and the work from {printable(event.where)} on is repeated"
-    return notice(f"the failure has cost a pause of {duration(event.cost_s)}{again}")
+    return notice(f"the failure caused a pause of {duration(event.cost_s)}{again}")

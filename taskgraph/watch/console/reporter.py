@@ -62,8 +62,8 @@ def recovery(recovered: Recovered, position: JobPosition) -> str:
     after = recovered.decision
     lost = "; ".join(_lost(recovered, tombstone) for tombstone in recovered.tombstones)
     lost = lost or f"{several('rank', after.dead)} lost"
-    undone = ["what was committed after that is undone"] if after.undoes else []
-    made = [f"{several('task', after.rebuild)} made from checkpoint {after.checkpoint}"] if after.checkpoint else []
+    undone = ["work committed after that point is rolled back"] if after.undoes else []
+    made = [f"{several('task', after.rebuild)} restored from checkpoint {after.checkpoint}"] if after.checkpoint else []
     return notice("; ".join([lost, *_takeovers(recovered), *made, *undone, _goes_on(recovered, position)]))
 
 
@@ -93,13 +93,13 @@ def _retry(recovered: Recovered, position: JobPosition) -> str:
     """Return the message for a generation that goes back because of an exception. Empty for any other."""
     retry, recording = recovered.decision.retry, recovered.decision.recording
     if recording is not None and recovered.before.recording is None:
-        return f"task {recording.task} has failed: the job goes back to {position} to record a replay, and then ends"
+        return f"task {recording.task} failed: the job rolls back to {position} to record a replay, and then ends"
     if retry is None or retry == recovered.before.retry:
         return ""
     error = " ".join(Ending.decode(retry.ending.encode()).describe().split())
     earlier = f" (after {retry.total - retry.tries} for earlier errors)" if retry.total > retry.tries else ""
     return (
-        f"retry {retry.tries}{earlier} goes back to {position} and waits {pause_s(retry.tries)} s, after {error:.800}"
+        f"retry {retry.tries}{earlier} rolls back to {position} and waits {pause_s(retry.tries)} s, after {error:.800}"
     )
 
 
@@ -108,9 +108,9 @@ def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event
     if text := _retry(recovered, position):
         return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text)
     if isinstance(repeat := recovered.decision.reason, Repeat):
-        reason = "an error, which may not count" if repeat.status == NO_END else "the epoch that called shutdown"
+        reason = "an error, which may not recur" if repeat.status == NO_END else "the epoch that called shutdown"
         text = (
-            f"the job goes back to {position}, and repeats up to epoch {repeat.until - 1}: ranks had run past {reason}"
+            f"the job rolls back to {position}, and repeats up to epoch {repeat.until - 1}: ranks had run past {reason}"
         )
         return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text)
     if not (ranks := moved(recovered.before, recovered.decision)):
@@ -132,7 +132,7 @@ def relaunch(number: int, decision: Decision, unit: str = "epoch") -> str:
     """Return the message for a job that was launched again, for the `number`th time."""
     if unit == "epoch":
         return notice(f"relaunch {number} goes on at epoch {decision.boundary}: {decision.why}")
-    how = "goes on from the last saved state" if decision.boundary else "begins again"
+    how = "goes on from the last saved state" if decision.boundary else "starts from the beginning"
     return notice(f"relaunch {number} {how}")
 
 
@@ -244,7 +244,10 @@ class Reporter:
         self._print(resumption(checkpoint, where, self._unit))
         if (wanted := self._config.replay_range) is not None and wanted[1].start < checkpoint.boundary:
             self._print(
-                notice(f"replay={self._config.replay!r} records no earlier epoch: resume='never' starts afresh")
+                notice(
+                    f"replay={self._config.replay!r} cannot record epochs before the checkpoint: pass resume='never' "
+                    "to start over"
+                )
             )
 
     def relaunched(self, number: int, decision: Decision) -> None:
