@@ -35,7 +35,7 @@ PREFIX = "TASKGRAPH_"
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _NAME_RULE = "a valid name: use letters, digits, '_', '.', '-'"
 _NAME = takes.matching(JOB_NAME.pattern, f"{_NAME_RULE}, a letter or digit first, at most 64 characters")
-_INPUTS = takes.Domain("a tuple: set it in the driver, by Job(inputs=...)", lambda value: isinstance(value, tuple))
+_INPUTS = takes.Domain("a tuple: set it in the driver with Job(inputs=...)", lambda value: isinstance(value, tuple))
 _LOCAL_PATH = takes.matching(r"(?!\w+://)[^\0]{1,4096}", "a path on a file system, such as 'log.csv'")
 _MOST_REPLAYED = 1000
 _INTERVALS = {"checkpoint_every", "checkpoint_every_s"}
@@ -101,7 +101,7 @@ class CheckPlan(NamedTuple):
             match json.loads(text):
                 case [int(run), int(steps), int(job), str(directory), dict(own_options)]:
                     return cls(run, steps, job, directory, own_options)
-        raise UsageError(f"check={text!r} is not for you to set: run 'taskgraph check driver.py'")
+        raise UsageError(f"check={text!r} is an internal option: run 'taskgraph check driver.py' instead")
 
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
@@ -261,9 +261,9 @@ class Config:
             return
         task, epochs = self.replay_range
         if task >= self.num_tasks:
-            raise UsageError(f"replay={self.replay!r} names task {task}: the tasks are 0 to {self.num_tasks - 1}")
+            raise UsageError(f"replay={self.replay!r} names task {task}, but the tasks are 0 to {self.num_tasks - 1}")
         if not 0 < epochs.stop - epochs.start <= _MOST_REPLAYED:
-            raise UsageError(f"replay={self.replay!r} is no short range: name 1 to {_MOST_REPLAYED} epochs, ascending")
+            raise UsageError(f"replay={self.replay!r} must be an ascending range of 1 to {_MOST_REPLAYED} epochs")
         if self.epochs is not None and epochs.start >= self.epochs:
             raise UsageError(f"replay={self.replay!r} is beyond the job's end: the epochs are 0 to {self.epochs - 1}")
 
@@ -271,7 +271,7 @@ class Config:
         if self.checkpoint_every != "auto" and self.checkpoint_every_s is not None:
             raise UsageError(
                 f"checkpoint_every={self.checkpoint_every!r} and checkpoint_every_s={self.checkpoint_every_s} both "
-                "say when to write checkpoints: give one of them"
+                "control when to write checkpoints: set only one of them"
             )
         if self.checkpoint_every != "auto" and self.checkpoint_every % (self.snapshot_grid or 1):
             raise UsageError(
@@ -287,17 +287,19 @@ class Config:
             if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
                 raise UsageError(f"etcd={endpoint!r} is not an endpoint: write host:port, several with commas")
         if (self.etcd_cert is None) != (self.etcd_key is None):
-            raise UsageError("etcd_cert and etcd_key belong together: give both or neither")
+            raise UsageError("etcd_cert and etcd_key must be set together")
         if self.etcd_cert is not None and self.etcd_ca is None:
-            raise UsageError("etcd_cert needs etcd_ca: name the authority that signed the server's certificate")
+            raise UsageError(
+                "etcd_cert needs etcd_ca: set it to the certificate authority that signed the server's certificate"
+            )
         if self.etcd_password is not None and self.etcd_password_file is not None:
-            raise UsageError("give etcd_password or etcd_password_file, not both")
+            raise UsageError("set etcd_password or etcd_password_file, not both")
         if self.etcd_user is None and (self.etcd_password or self.etcd_password_file):
-            raise UsageError("etcd_password is given without etcd_user")
+            raise UsageError("etcd_password is set without etcd_user")
         if self.etcd_user is not None and not (self.etcd_password or self.etcd_password_file):
             raise UsageError(f"etcd_user={self.etcd_user!r} has no password: set {PREFIX}ETCD_PASSWORD_FILE")
         if not self.etcd and (self.etcd_user or self.etcd_ca):
-            raise UsageError("etcd_user and etcd_ca are for your own etcd: name its endpoints in etcd=")
+            raise UsageError("etcd_user and etcd_ca apply only to your own etcd: list its endpoints in etcd=")
 
     @property
     def snapshot_grid(self) -> int | None:
@@ -355,7 +357,7 @@ class Config:
         config = cls(**values, needs=_NEEDS[kind or ProgramKind.RUN])
         if config.max_lost_s is not None and config.snapshot_grid is not None:
             both = f"max_lost_s={config.max_lost_s} and protect_every={config.snapshot_grid}"
-            raise UsageError(f"{both} both say when to take snapshots: give one of them")
+            raise UsageError(f"{both} both control when to take snapshots: set only one of them")
         return config
 
 
@@ -376,7 +378,10 @@ def _given(arguments: Mapping[str, object]) -> dict[str, object]:
         if option not in KINDS:
             raise UsageError(f"{option}={value!r:.60} is not an option; {_way_out(option, sorted(VALUES), 0.7)}")
         if value is not None and option in VALUES and not VALUES[option].is_keyword:
-            raise UsageError(f"{option}={value!r} comes too late: set {variable_of(option)} before the program starts")
+            raise UsageError(
+                f"{option}={value!r} cannot be set from within the program: set {variable_of(option)} before the "
+                "program starts"
+            )
     return {option: value for option, value in arguments.items() if value is not None}
 
 

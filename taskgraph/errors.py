@@ -128,8 +128,8 @@ class CoordinatorFull(CoordinatorUnreachable):
     def __init__(self, endpoint: str) -> None:
         CoordinatorError.__init__(
             self,
-            f"etcd at {endpoint} takes no writes, its database is over its quota: compact and defragment it, or raise "
-            "--quota-backend-bytes, then call 'etcdctl alarm disarm'",
+            f"etcd at {endpoint} rejects writes because its database is over its quota: compact and defragment it, or "
+            "raise --quota-backend-bytes, then run 'etcdctl alarm disarm'",
         )
         self.endpoints = (endpoint,)
         self.waited_s = 0.0

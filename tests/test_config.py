@@ -73,7 +73,7 @@ def test_each_task_of_a_slurm_array_is_a_job_of_its_own():
 
 
 def test_inputs_are_said_in_the_driver():
-    with pytest.raises(UsageError, match=r"by Job\(inputs=...\)"):
+    with pytest.raises(UsageError, match=r"with Job\(inputs=...\)"):
         Config.from_env({"TASKGRAPH_INPUTS": "deck"}, **NEEDED)
 
 
@@ -178,13 +178,13 @@ def test_an_endpoint_may_be_an_address_of_ipv6():
     ("options", "message"),
     [
         ({"etcd_user": "me"}, "etcd_user='me' has no password: set TASKGRAPH_ETCD_PASSWORD_FILE"),
-        ({"etcd_password": "x"}, "etcd_password is given without etcd_user"),
-        ({"etcd_password_file": __file__}, "etcd_password is given without etcd_user"),
+        ({"etcd_password": "x"}, "etcd_password is set without etcd_user"),
+        ({"etcd_password_file": __file__}, "etcd_password is set without etcd_user"),
         ({"etcd_user": "me", "etcd_password": "x", "etcd_password_file": __file__}, "not both"),
-        ({"etcd_cert": __file__}, "etcd_cert and etcd_key belong together"),
-        ({"etcd_key": __file__}, "etcd_cert and etcd_key belong together"),
+        ({"etcd_cert": __file__}, "etcd_cert and etcd_key must be set together"),
+        ({"etcd_key": __file__}, "etcd_cert and etcd_key must be set together"),
         ({"etcd_cert": __file__, "etcd_key": __file__}, "etcd_cert needs etcd_ca"),
-        ({"etcd_ca": "/no/such/file"}, "etcd_ca='/no/such/file' is not a file that can be read"),
+        ({"etcd_ca": "/no/such/file"}, "etcd_ca='/no/such/file' is not a readable file"),
     ],
 )
 def test_options_of_etcd_that_do_not_fit_together_are_refused(options, message):
@@ -194,7 +194,7 @@ def test_options_of_etcd_that_do_not_fit_together_are_refused(options, message):
 
 @pytest.mark.parametrize("options", [{"etcd_user": "me", "etcd_password": "x"}, {"etcd_ca": __file__}])
 def test_options_for_an_etcd_of_ones_own_need_its_endpoints(options):
-    with pytest.raises(UsageError, match="name its endpoints in etcd"):
+    with pytest.raises(UsageError, match="list its endpoints in etcd"):
         config(**options)
 
 
@@ -279,7 +279,7 @@ def test_a_time_between_checkpoints_sets_their_schedule():
 def test_an_interval_in_the_program_wins_over_one_of_the_other_kind_in_the_environment():
     for variables, value in (({"TASKGRAPH_CHECKPOINT_EVERY": "5"}, "1h"), ({"TASKGRAPH_CHECKPOINT_EVERY_S": "9"}, 5)):
         assert Config.from_env(variables, **NEEDED, checkpoint_every=value) == config(checkpoint_every=value)
-    with pytest.raises(UsageError, match="give one of them"):
+    with pytest.raises(UsageError, match="set only one of them"):
         config(checkpoint_every=5, checkpoint_every_s=9)
 
 

@@ -34,7 +34,8 @@ def in_one_process(script: Path, *arguments: object) -> str:
     environ = plain | {"PYTHONPATH": str(ROOT), "TASKGRAPH_PROGRESS": "off"}
     command = [sys.executable, script, *arguments]
     done = subprocess.run(list(map(str, command)), env=environ, capture_output=True, text=True, timeout=240)
-    errors = re.sub(r"\d+ % of the time goes into .*\n", "", done.stderr)  # this advice depends on the machine's load
+    # This advice depends on the machine's load.
+    errors = re.sub(r"\d+ % of the time is spent swapping .*\n", "", done.stderr)
     assert (done.returncode, errors) == (0, "")
     return done.stdout
 

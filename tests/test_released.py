@@ -79,7 +79,7 @@ def test_other_programs_and_the_commands_read_it(tmp_path, release):
     assert str(seen).removesuffix("]") in right.result
     for command, said in (
         ("list", f"* graph                {loaded.epoch}."),
-        ("verify", "all right"),
+        ("verify", "all intact"),
         ("show", "sums"),
     ):
         done = CliRunner().invoke(main, ["checkpoint", command, url])

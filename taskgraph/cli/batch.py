@@ -43,12 +43,12 @@ def _matching(pattern: str, wanted: str) -> Callable[[click.Context, click.Param
 _WORD = _matching(r"[\w@.,:+/-]+", "one word of letters, digits and @.,:+/-")
 _OPTIONS = [
     click.option("--hosts", default=2, show_default=True, type=click.IntRange(1), help="Number of hosts."),
-    click.option("--spare-hosts", default=0, type=click.IntRange(0), help="Further hosts, which replace lost ones."),
-    click.option("--ranks", default=1, show_default=True, type=click.IntRange(1), help="Ranks on each host."),
-    click.option("--threads", default=1, show_default=True, type=click.IntRange(1), help="CPUs of each rank."),
-    click.option("--memory", "--mem", "memory_mib", metavar="SIZE", callback=_read_memory, help="Memory of each host."),
+    click.option("--spare-hosts", default=0, type=click.IntRange(0), help="Additional hosts that replace lost ones."),
+    click.option("--ranks", default=1, show_default=True, type=click.IntRange(1), help="Ranks per host."),
+    click.option("--threads", default=1, show_default=True, type=click.IntRange(1), help="CPUs per rank."),
+    click.option("--memory", "--mem", "memory_mib", metavar="SIZE", callback=_read_memory, help="Memory per host."),
     click.option(
-        "--gpus", metavar="[TYPE:]N", callback=_matching(r"([\w.-]+:)?\d+", "N or TYPE:N"), help="GPUs of each host."
+        "--gpus", metavar="[TYPE:]N", callback=_matching(r"([\w.-]+:)?\d+", "N or TYPE:N"), help="GPUs per host."
     ),
     click.option(
         "--time",
@@ -74,15 +74,15 @@ _OPTIONS = [
         "--directive",
         "directives",
         multiple=True,
-        callback=_matching(r"-[^\r\n]+", "one line with an option, which begins with a dash"),
-        help="Any option of sbatch or qsub, as it is. May be given several times.",
+        callback=_matching(r"-[^\r\n]+", "a single line that begins with a dash"),
+        help="An option that is passed unchanged to sbatch or qsub. May be given several times.",
     ),
     click.option(
         "--max-requeues",
         default=20,
         show_default=True,
         type=click.IntRange(0),
-        help="How often the job may be queued again.",
+        help="Maximum number of times that the job is requeued.",
     ),
     click.option(
         "--name",
@@ -108,16 +108,18 @@ def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.
         """Print a batch script for a driver."""
         words: Sequence[str] = ctx.obj
         if not words:
-            raise click.UsageError("no driver: name a Python file")
+            raise click.UsageError("no driver: specify a Python file")
         if (check or options["check_ignore"]) and options["check_budget"] is None:
             options["check_budget"] = default_budget(options["time_s"])
         request = BatchRequest(python=sys.executable, driver=words, name=name or job_name(words), **options)
         if system == "pbs" and 0 < request.time_s <= request.warn_s:
-            raise click.UsageError(f"--warn {request.warn_s} leaves nothing of --time, {request.time_s} s: shorten it")
+            raise click.UsageError(
+                f"--warn {request.warn_s} uses up all of --time ({request.time_s} s): shorten --warn"
+            )
         if request.check_budget and 0 < request.time_s <= request.check_budget + request.warn_s:
             raise click.UsageError(
-                f"a check of {request.check_budget:g} s and --warn {request.warn_s} leave nothing of --time, "
-                f"{request.time_s} s: shorten --check-budget or --warn"
+                f"a check of {request.check_budget:g} s and --warn {request.warn_s} use up all of --time "
+                f"({request.time_s} s): shorten --check-budget or --warn"
             )
         if system == "pbs":
             _refuse_what_is_slurms(request)
@@ -137,10 +139,11 @@ def _script_command(system: str, write: Callable[[BatchRequest], str]) -> click.
 
 def _refuse_what_is_slurms(request: BatchRequest) -> None:
     if request.launcher == "srun":
-        raise click.UsageError("--launcher srun needs Slurm: leave it out, and the script uses mpirun")
+        raise click.UsageError("--launcher srun needs Slurm: omit it to use mpirun")
     if request.gpus and ":" in request.gpus:
         raise click.UsageError(
-            f"--gpus {request.gpus}: each PBS has its own name for the type. Give the number, and edit the script"
+            f"--gpus {request.gpus}: the syntax for GPU types varies between PBS sites. Pass only the number, and add "
+            "the type to the script"
         )
     for directive in (one for one in request.directives if one.startswith("--")):
         raise click.UsageError(
@@ -164,15 +167,16 @@ def _warnings(request: BatchRequest, ours: set[str], *, is_named: bool) -> list[
         if option in ours
     ]
     missing = (word for word in request.driver[:1] if word.endswith(".py") and not Path(word).exists())
-    found += [f"there is no {word} here: submit the script where it is" for word in missing]
+    found += [f"{word} does not exist here: submit the script from the directory that contains it" for word in missing]
     if request.checkpoint is None:
         found.append(
-            "there is no --checkpoint: unless the driver has checkpoint=, the job loses all its work at the time limit"
+            "no --checkpoint was given: unless the driver sets checkpoint=, the job loses all its work at the time "
+            "limit"
         )
     elif not is_named and (stem := job_name(request.driver[:1])) != request.name:
         found.append(
-            f"the job is called {request.name}, after its arguments. To resume the checkpoints of another name, such "
-            f"as {stem}, give --name"
+            f"the job is called {request.name}, after its arguments. To resume the checkpoints saved under another "
+            f"name, such as {stem}, pass --name"
         )
     return found
 

@@ -132,7 +132,7 @@ def _explained(directive: str, why: str) -> str:
 def _limit(most: int) -> str:
     return (
         f'if [ "${{SLURM_RESTART_COUNT:-0}}" -gt {most} ]; then\n'
-        f'    echo "the job was queued again {most} times, and is not continued: submit it again to resume" >&2\n'
+        f'    echo "the job has reached its limit of {most} requeues: submit it again to resume" >&2\n'
         "    exit 1\n"
         "fi"
     )

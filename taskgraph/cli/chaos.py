@@ -183,7 +183,7 @@ def _summary(trials: Sequence[Trial]) -> int:
         click.echo("never hit: " + ", ".join(missed))
     ms = sorted(t for trial in trials if trial.proof is not None for t in trial.proof.generations.values())
     if ms:
-        click.echo(f"{len(ms)} recoveries, ms lost in each: median {ms[len(ms) // 2]:.1f}, most {ms[-1]:.1f}")
+        click.echo(f"{len(ms)} recoveries, ms lost in each: median {ms[len(ms) // 2]:.1f}, max {ms[-1]:.1f}")
     click.echo(
         f"{len(trials)} runs: {count[Comparison.RIGHT]} right, "
         f"{count[Comparison.LOST]} lost a task or the result, {count[Comparison.WRONG]} wrong, "

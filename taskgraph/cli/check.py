@@ -30,7 +30,7 @@ class _Check(DriverCommand):
     "-n",
     "tasks",
     type=click.IntRange(1),
-    help="Number of ranks for tg.steps. For other programs, that of tasks if they set none.",
+    help="Number of ranks for tg.steps. For other programs, the default number of tasks.",
 )
 @click.option("--torch", is_flag=True, help="Set the environment variables of torchrun, as taskgraph run --torch does.")
 @click.option("--steps", default=10, show_default=True, type=click.IntRange(1), help="Steps before the checkpoint.")
@@ -38,11 +38,11 @@ class _Check(DriverCommand):
     "--ignore", multiple=True, metavar="PATH", help="A value or a file that may differ, such as a measured time."
 )
 @click.option("--job", default=1, show_default=True, type=click.IntRange(1), help="Which job of the program to check.")
-@click.option("--timeout", default="10m", show_default=True, type=Seconds(0), help="The time that each run may take.")
+@click.option("--timeout", default="10m", show_default=True, type=Seconds(0), help="Time limit for each run.")
 @click.option(
     "--budget", metavar="TIME", type=Seconds(), help="Use fewer steps if the check would take longer than this."
 )
-@click.option("--checkpoint", metavar="PLACE", help="The job's checkpoints, beside which the verdict is stored.")
+@click.option("--checkpoint", metavar="PLACE", help="Checkpoint location of the job, where the verdict is stored.")
 @click.pass_context
 def check(
     ctx: click.Context,
@@ -55,19 +55,19 @@ def check(
     budget: float | None,
     checkpoint: str | None,
 ) -> None:
-    """Tell whether a checkpoint has all the state of a driver.
+    """Check whether a checkpoint contains all the state of a driver.
 
     The driver runs for twice the steps or epochs, with a checkpoint in the middle, in a temporary place. Then a fresh
-    process resumes from there, and the values of both runs are compared in each step. With tg.steps, so are what the
-    steps print and the files that they write. The driver runs two to four times. Its own checkpoints are not changed.
+    process resumes from there, and the values of both runs are compared in each step. With tg.steps, the steps'
+    output and files are compared too. The driver runs two to four times. Its own checkpoints are not changed.
     With tg.steps the verdict is stored beside them, and a job that resumes from them reports it.
 
-    The exit status is 0 if all is the same, 1 if state is lost, or the driver is not protected or fails, and 3 if the
+    The exit status is 0 if the runs agree, 1 if state is lost, or the driver is not protected or fails, and 3 if the
     driver is not deterministic or the budget is too short.
     """
     command = program(ctx.obj)
     if not command:
-        raise click.UsageError("no driver: name a Python file, or write the command after a double dash")
+        raise click.UsageError("no driver: specify a Python file, or write the command after a double dash")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # leaves the `with` blocks: ends the run
     if checkpoint is not None:
         os.environ["TASKGRAPH_CHECKPOINT"] = checkpoint

@@ -66,7 +66,7 @@ def _step(store: CheckpointStore, found: Manifest | str) -> int | None:
 @click.argument("to", metavar="NAME|STEP")
 @_job
 def rewind(url: str, to: str, job: str | None) -> None:
-    """Let the next run resume from an earlier checkpoint: one with this name, or the last one up to this step.
+    """Make the next run resume from an earlier checkpoint: one with this name, or the last one up to this step.
 
     Nothing is removed until that run has written checkpoints of its own. With the name of a final state, the job counts
     as finished in that state again.
@@ -74,7 +74,9 @@ def rewind(url: str, to: str, job: str | None) -> None:
     with _errors():
         store, *others = _stores(url, job)
         if others:
-            raise UsageError(f"{url} has the jobs {', '.join(one.job for one in (store, *others))}: name one by --job")
+            raise UsageError(
+                f"{url} has the jobs {', '.join(one.job for one in (store, *others))}: choose one with --job"
+            )
         if (lives := find_live(store, first_heartbeat("", alone=True)).lives) is not None:
             raise UsageError(f"job {store.job!r} is running {lives.describe()}: stop it first")
         complete = [one for one in (_look(store, name) for name in store.names()) if isinstance(one, Manifest)]
@@ -84,7 +86,7 @@ def rewind(url: str, to: str, job: str | None) -> None:
         early = sorted((one for one in early if not one.final), key=lambda one: -places[one.name])
         chosen = next(iter(early or [one for one in complete if str(one.name) == to]), None)
         if chosen is None or not chosen.inputs:
-            raise UsageError(f"job {store.job!r} cannot go back to {to}: see taskgraph checkpoint list {url}")
+            raise UsageError(f"job {store.job!r} cannot be rewound to {to}: see taskgraph checkpoint list {url}")
         store.complete(rewound(chosen, complete))
         if chosen.final:
             click.echo(f"the newest checkpoint of {store.job} is {chosen.name}, the final state of a finished run")
@@ -122,7 +124,7 @@ def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_bes
 @click.argument("name", required=False)
 @_job
 def verify(url: str, name: str | None, job: str | None) -> None:
-    """Read all files of one checkpoint, or of all.
+    """Check the files of one checkpoint, or of all, for damage.
 
     The exit status is 1 if one is damaged or cannot be read, or if none is complete.
     """
@@ -130,7 +132,7 @@ def verify(url: str, name: str | None, job: str | None) -> None:
     with _errors():
         for store, one in _chosen(url, job, name):
             found = _look(store, one, thoroughly=True)
-            state = f"{len(found.sizes)} tasks, all right" if isinstance(found, Manifest) else found
+            state = f"{len(found.sizes)} tasks, all intact" if isinstance(found, Manifest) else found
             good += isinstance(found, Manifest)
             bad += not isinstance(found, Manifest) and found != _INCOMPLETE
             click.echo(f"{store.job} {one}: {state}")
@@ -141,7 +143,7 @@ def verify(url: str, name: str | None, job: str | None) -> None:
 @click.argument("url")
 @click.argument("name", required=False)
 @_job
-@click.option("--task", type=click.IntRange(0), help="Only this task, with all its values.")
+@click.option("--task", type=click.IntRange(0), help="Show only this task, with all its values.")
 def show(url: str, name: str | None, job: str | None, task: int | None) -> None:
     """Show the paths, shapes and sizes of the values in one checkpoint, or in all."""
     with _errors():
@@ -196,8 +198,8 @@ def _task_in(num_tasks: int, task: int) -> int:
 def export(url: str, file: Path, paths: Sequence[str], job: str | None, task: int) -> None:
     """Write values of the newest checkpoint to FILE, which ends in .npz or .safetensors.
 
-    Without PATHS it gets all arrays and numbers of the task. With one path that has others below it, their names lack
-    this path: "export URL model.safetensors model" writes the state_dict of a module.
+    Without PATHS, all arrays and numbers of the task are written. A single path is stripped from the names of the
+    values below it: "export URL model.safetensors model" writes the state_dict of a module.
     """
     with _errors():
         write = writer_of(file)
@@ -247,7 +249,9 @@ def _stores(url: str, job: str | None) -> list[CheckpointStore]:
     if job is not None and not stores[0].names():
         raise CheckpointError(f"{url} has no checkpoints of job {job!r}: see taskgraph checkpoint list {url}")
     if not stores:
-        raise CheckpointError(f"{url} has no checkpoints: none is written yet, or checkpoint= named another location")
+        raise CheckpointError(
+            f"{url} has no checkpoints: none has been written yet, or checkpoint= named another location"
+        )
     return stores
 
 

@@ -38,9 +38,9 @@ _TIMEOUT = click.option(
 @click.command(epilog=JOB_HELP)
 @JOB
 @_TIMEOUT
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, for programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print machine-readable JSON.")
 def save(job: str | None, timeout: float, as_json: bool) -> None:
-    """Let a job write a checkpoint at its next step, and wait until that is complete. The job goes on."""
+    """Make a job write a checkpoint at its next step, and wait until it is complete. The job keeps running."""
     found = _with_checkpoints(job)
     with errors():
         for asked_at in _waiting(found, "save", timeout):
@@ -49,14 +49,14 @@ def save(job: str | None, timeout: float, as_json: bool) -> None:
                 text = f"{printable(found.record.name)}: {_saved(found, written)}"
                 click.echo(json.dumps(_as_json(found, written), indent=2) if as_json else text)
                 return
-    raise click.ClickException(f"{printable(found.record.name)} has ended before that checkpoint")
+    raise click.ClickException(f"{printable(found.record.name)} ended before the checkpoint was written")
 
 
 @click.command(epilog=JOB_HELP)
 @JOB
 @_TIMEOUT
 def stop(job: str | None, timeout: float) -> None:
-    """End a job with a checkpoint of its next step, and wait for that. Its next run resumes from there.
+    """Stop a job with a checkpoint at its next step, and wait until it exits. Its next run resumes from there.
 
     The job exits with status 75.
     """
@@ -78,7 +78,7 @@ def stop(job: str | None, timeout: float) -> None:
 @JOB
 @_TIMEOUT
 def stacks(job: str | None, timeout: float) -> None:
-    """Print the Python stack of each rank of a job. Equal stacks come once, and rare ones first."""
+    """Print the Python stack of each rank of a job. Identical stacks are printed once, the rarest first."""
     found = find_job(job, running=True)
     with errors():
         answer = _stacks_from_keepers(found) or found.command("stacks", min(timeout, _ANSWER_S))
@@ -100,7 +100,7 @@ def _with_checkpoints(job: str | None) -> Found:
     if not found.record.checkpoint:
         raise click.ClickException(
             f"{printable(found.record.name)} has no checkpoint location, so it cannot be saved: start it with "
-            "--checkpoint or TASKGRAPH_CHECKPOINT. Ctrl-C, kill or scancel end it without one"
+            "--checkpoint or TASKGRAPH_CHECKPOINT. Ctrl-C, kill or scancel will end it without saving"
         )
     return found
 
@@ -127,8 +127,8 @@ def _waiting(job: Found, verb: Verb, timeout_s: float) -> Iterator[float]:
                 raise click.ClickException(f"{name} continues without that checkpoint: {printable(failure.text)}")
             if now > until:
                 raise click.ClickException(
-                    f"{name} has no checkpoint after {duration(timeout_s)}, and still tries: 'taskgraph top' shows "
-                    "what its ranks do"
+                    f"{name} has no checkpoint after {duration(timeout_s)}, but is still trying: 'taskgraph top' shows "
+                    "what its ranks are doing"
                 )
             time.sleep(POLL_S)
             job.read()

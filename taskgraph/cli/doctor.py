@@ -26,9 +26,9 @@ from taskgraph.launch.supervisor.launch import Launch
 @click.option("--json", "as_json", is_flag=True, help="Print the findings and the facts as JSON.")
 @click.argument("options", nargs=-1, type=click.UNPROCESSED, metavar="[MPIRUN OPTIONS]")
 def doctor(checkpoint: str | None, ulfm: bool | None, launcher: str, as_json: bool, options: Sequence[str]) -> None:
-    """Try MPI, the hosts, the network, shared memory, etcd and the place for checkpoints.
+    """Test MPI, the hosts, the network, shared memory, etcd and the checkpoint location.
 
-    Two small jobs run on the hosts that 'taskgraph run' would take, and a rank of the second one is killed. The exit
+    Two small jobs run on the hosts that 'taskgraph run' would use, and a rank of the second one is killed. The exit
     status is 1 if there is an error, and 0 if there are only warnings.
     """
     from taskgraph.doctor.examination import examine

@@ -50,11 +50,13 @@ def writer_of(file: Path) -> Callable[[Arrays], Arrays]:
     if file.suffix.lower() == ".npz":
         return partial(_write, _write_npz, file)
     if file.suffix.lower() != ".safetensors":
-        raise UsageError(f"{file} has an unknown format: let its name end in .npz or .safetensors")
+        raise UsageError(f"{file} has an unknown format: the name must end in .npz or .safetensors")
     try:
         from safetensors.numpy import save
     except ImportError:
-        raise UsageError(f"{file} needs a library: pip install safetensors, or write an .npz file") from None
+        raise UsageError(
+            f"{file} needs the safetensors package: pip install safetensors, or write an .npz file"
+        ) from None
 
     @cache
     def can_store(dtype: np.dtype[Any]) -> bool:

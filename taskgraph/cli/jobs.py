@@ -127,8 +127,9 @@ class Found:
                     raise click.ClickException(f"{name} has ended")
                 if time.monotonic() > until:
                     raise click.ClickException(
-                        f"{name} does not answer, and was last heard of {duration(self.age_s)} ago: it was killed, is "
-                        "launched again, or a library holds the GIL of the rank that keeps its record"
+                        f"{name} is not responding, and was last seen {duration(self.age_s)} ago. It may have been "
+                        "killed or be relaunching, or a library may be holding the GIL in the rank that writes its "
+                        "record"
                     )
                 time.sleep(POLL_S)
         finally:
@@ -161,11 +162,11 @@ def find_jobs(text: str | None) -> list[Found]:
         return usual
     if named := _named(usual, text):
         return named
-    others = f"; these are known: {_listed(usual)}" if usual else ""
+    others = f"; known jobs: {_listed(usual)}" if usual else ""
     raise click.ClickException(
         f"{text!r} is neither one of your jobs on this machine nor a location with a job's record{others}. From "
-        "another machine, or after a stop, give the location of its checkpoints. A job that has finished has a "
-        "record only with --record"
+        "another machine, or after a stop, pass the location of its checkpoints. A job that has finished has a record "
+        "only with --record"
     )
 
 
@@ -181,10 +182,10 @@ def find_job(text: str | None, *, running: bool = False) -> Found:
     jobs = [one for one in jobs if one.runs and one.age_s < DEAD_S] or jobs
     if not jobs:
         raise click.ClickException(
-            "no job of yours runs on this machine: give the location of its checkpoints, or the file of its record"
+            "you have no running jobs on this machine: pass a job's checkpoint location or record file"
         )
     if len(jobs) > 1:
-        raise click.ClickException(f"there are several jobs, so name one: {_listed(jobs)}")
+        raise click.ClickException(f"there are several jobs, so specify one: {_listed(jobs)}")
     if running and not jobs[0].runs:
         raise click.ClickException(f"{printable(jobs[0].record.name)} is not running: it has {jobs[0].record.state}")
     return jobs[0]

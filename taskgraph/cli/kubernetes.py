@@ -51,7 +51,7 @@ def _read_by(read: Callable[[str], T]) -> Callable[[click.Context, click.Paramet
 
 def _existing(text: str) -> str:
     if len(text) > 253 or not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", text):
-        raise UsageError(f"{text!r} is not a valid Kubernetes name: those have a-z, 0-9, '-' and '.'")
+        raise UsageError(f"{text!r} is not a valid Kubernetes name: use only a-z, 0-9, '-' and '.'")
     return text
 
 
@@ -64,7 +64,7 @@ def _image(text: str) -> str:
 def _pair(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not re.fullmatch(r"[A-Za-z0-9_][\w./-]*", name, re.ASCII):
-        raise UsageError(f"{text!r} is not a name and a value: write NAME=VALUE")
+        raise UsageError(f"{text!r} is not an assignment: write NAME=VALUE")
     return name, value
 
 
@@ -88,24 +88,24 @@ def kubernetes() -> None:
 )
 @_option("--image", "IMAGE", _image, "Image with taskgraph, Open MPI 5, etcd and the driver.", required=True)
 @_count("--pods", 2, "Number of pods.")
-@_count("--ranks", 1, "Ranks in each pod.")
+@_count("--ranks", 1, "Ranks per pod.")
 @_count("--threads", 1, "Threads of numerical libraries in each rank.")
 @_option("--cpus", "N", spelling.cpus, "CPUs that each pod requests. Default: one for each thread.")
-@_option("--memory", "SIZE", spelling.memory, "Memory of each pod, its snapshots included, such as 8Gi.")
-@_option("--shm-size", "SIZE", spelling.memory, "Limit of /dev/shm, which has the snapshots. Default: --memory.")
-@_count("--gpus", 0, "GPUs of each pod.", least=0)
+@_option("--memory", "SIZE", spelling.memory, "Memory per pod, including snapshots, such as 8Gi.")
+@_option("--shm-size", "SIZE", spelling.memory, "Size limit of /dev/shm, which holds the snapshots. Default: --memory.")
+@_count("--gpus", 0, "GPUs per pod.", least=0)
 @click.option("--gpu-resource", default="nvidia.com/gpu", show_default=True, help="Name of the cluster's GPU resource.")
 @click.option("--torch", is_flag=True, help="Set the environment variables of torchrun.")
 @_count("--backups", None, "Copies of each task's state in other pods. Default: 1.", least=0)
 @_option("--volume", "CLAIM", _existing, f"ReadWriteMany claim for checkpoints, mounted at {VOLUME}.")
 @click.option("--checkpoint", metavar="URL", help="Where checkpoints go: a URL, or a directory of the volume.")
-@_option("--queue", "NAME", _existing, "LocalQueue of Kueue that admits the job.")
+@_option("--queue", "NAME", _existing, "Kueue LocalQueue that admits the job.")
 @click.option(
     "--grace",
     type=Seconds(_SHORTEST_GRACE_S, 86400),
     default="120s",
     show_default=True,
-    help="How long a pod may take to end, with a checkpoint.",
+    help="Time that a pod gets to write a checkpoint and exit.",
 )
 @click.option(
     "--patience",
@@ -115,8 +115,8 @@ def kubernetes() -> None:
 @click.option(
     "--hang-timeout", metavar="TIME", type=Seconds(), help="Relaunch the job if no step ends within this time."
 )
-@click.option("--name", help="Name of the Job, and of its checkpoints. Default: that of the driver.")
-@_option("--namespace", "NAME", _existing, "Namespace. Default: that of kubectl.")
+@click.option("--name", help="Name of the Job, and of its checkpoints. Default: the driver's name.")
+@_option("--namespace", "NAME", _existing, "Namespace. Default: kubectl's current namespace.")
 @_option("--env", "NAME=VALUE", _pair, "Variable for all ranks. May be repeated.", multiple=True)
 @_option("--env-from-secret", "NAME", _existing, "Secret whose entries become variables.", multiple=True)
 @_option("--node-selector", "LABEL=VALUE", _pair, "Use only nodes with this label.", multiple=True)
@@ -131,11 +131,14 @@ def manifest(ctx: click.Context, /, **given: Any) -> None:
     """
     words: Sequence[str] = ctx.obj
     if not [word for word in words if word not in _Program.marks]:
-        raise click.UsageError("no driver: name a Python file of the image, or write a command after a double dash")
+        raise click.UsageError("no driver: specify a Python file in the image, or write a command after a double dash")
     name = spelling.object_name(given["name"] or _driver_name(words))
     environ = _environ(name, given)
     if given["queue"] and f"{PREFIX}CHECKPOINT" not in environ:
-        say("without --volume, --checkpoint or checkpoint= in the driver, a job that Kueue preempts begins again")
+        say(
+            "without --volume, --checkpoint or checkpoint= in the driver, a job that Kueue preempts restarts from the "
+            "beginning"
+        )
     patience_s = given["patience"] if given["patience"] is not None else math.inf if given["gpus"] else 0
     options = [f"--pods={given['pods']}", f"--ranks={given['ranks']}", f"--grace={math.ceil(given['grace'])}"]
     options += [f"--patience={patience_s:g}"] * bool(patience_s) + ["--torch"] * given["torch"]
@@ -194,7 +197,7 @@ def _checkpoint(place: str | None, *, has_volume: bool) -> str | None:
     path = PurePosixPath(os.path.normpath(PurePosixPath(VOLUME, place.removeprefix("file://"))))
     if not has_volume or not path.is_relative_to(VOLUME):
         raise click.UsageError(
-            f"--checkpoint {place} would be lost with its pod: give a URL such as s3://bucket/path, or --volume CLAIM "
+            f"--checkpoint {place} would be lost with its pod: pass a URL such as s3://bucket/path, or --volume CLAIM "
             f"and a directory within {VOLUME}"
         )
     return str(path)

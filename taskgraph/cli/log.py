@@ -28,13 +28,13 @@ from taskgraph.snapshots.log_table import HEADER, name_in
 def log(file: Path, task: int | None, tensorboard: Path | None) -> None:
     """Print the numbers that a job has logged as CSV, or export them for TensorBoard.
 
-    FILE is the .csv file that the job's option log names. While the job is unfinished, its rows are read from
+    FILE is the .csv file that the job writes with log=. While the job is unfinished, its rows are read from
     FILE.parts, and may include epochs that will be repeated.
     """
     source = CsvLog(Path(str(file.expanduser().resolve()).removesuffix(".parts")))
     try:
         if not (source.path.is_file() or source.parts.is_dir()):
-            raise click.ClickException(f"{file} is not a log: name the .csv file of a job with the option log")
+            raise click.ClickException(f"{file} is not a log: pass the .csv file that a job wrote with log=")
         rows = source.rows(task)
         if tensorboard is None:
             sys.stdout.buffer.write(HEADER)
@@ -57,7 +57,9 @@ def _export(rows: Iterable[bytes], directory: Path) -> int:
     except ImportError:
         raise click.ClickException("the export needs TensorBoard: pip install tensorboard") from None
     if any(directory.glob("*tfevents*")):
-        raise click.ClickException(f"{directory} has a run already, which TensorBoard would mix in: name a new one")
+        raise click.ClickException(
+            f"{directory} already contains a run, which TensorBoard would mix with this one: choose a new directory"
+        )
     by_point = defaultdict[tuple[int, str], tuple[float, int]](lambda: (0.0, 0))  # a spreadsheet may sort the rows
     for cells in csv.reader(row.decode() for row in rows):
         point = int(cells[0]), name_in(cells[2])

@@ -28,7 +28,7 @@ from taskgraph.testing.check import OutOfTime, ResumeFailed
 from taskgraph.testing.check_command import CommandCheck, remember
 from taskgraph.testing.check_report import report
 
-_UNFINISHED = "not verified so far: the check is skipped, because it would run over the files of an unfinished run"
+_UNFINISHED = "not verified so far: the check was skipped, because it would overwrite the files of an unfinished run"
 
 
 class CheckInterrupted(BaseException):
@@ -59,7 +59,7 @@ def precheck(check: CommandCheck, config: Config | None) -> CheckResult | None:
     except ResumeFailed as error:
         result, is_unfinished = CheckResult(ResumeVerdict(Assurance.NOT_PROTECTED, str(error)), {}), False
     except (TaskgraphError, OSError) as error:  # if the program itself is at fault, its job will say so
-        say(f"not verified: the check has failed: {error}")
+        say(f"not verified: the check failed: {error}")
         return None
     if result is None:
         say(_UNFINISHED)
@@ -67,8 +67,8 @@ def precheck(check: CommandCheck, config: Config | None) -> CheckResult | None:
     say(str(result.verdict))
     if result.verdict.assurance is Assurance.NOT_PROTECTED and not is_unfinished:
         raise TaskgraphError(
-            "the job does not start, because it could not be resumed correctly. Correct the program, name values that "
-            "do not affect the result with --check-ignore, or leave out --check to run it as it is"
+            "the job was not started, because it could not be resumed correctly. Fix the program, exclude values that "
+            "do not affect the result with --check-ignore, or omit --check to run it anyway"
         )
     return result
 

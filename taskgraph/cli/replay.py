@@ -31,17 +31,17 @@ _PROFILE_LINES = 25
 @click.argument("file", metavar="FILE DRIVER.py [ARGUMENTS]...")
 @click.option("--pdb", "debugs", is_flag=True, help="Open the debugger where the task raises an exception.")
 @click.option("--profile", "profiles", is_flag=True, help="Print a profile of the epochs.")
-@click.option("--trust", is_flag=True, help="Accept a file of another user. Its pickles can run any code.")
+@click.option("--trust", is_flag=True, help="Accept a file owned by another user. Its pickles can run any code.")
 @click.pass_obj
 def replay(driver: list[str], file: str, debugs: bool, profiles: bool, trust: bool) -> None:
     """Run one task of a graph again, in this process, and compare it with the real run.
 
-    FILE is the .replay file that the job has named. The driver runs up to the start of that job. The status is 1 if
+    FILE is the .replay file that the job wrote. The driver runs up to the start of that job. The status is 1 if
     the task raises an exception, or if a value differs.
     """
     if not driver or not os.path.isfile(driver[0]):
         problem = f"{driver[0]} is not a file" if driver else "the driver is missing"
-        raise click.UsageError(f"{problem}: write taskgraph replay FILE driver.py, and the driver's arguments")
+        raise click.UsageError(f"{problem}: run 'taskgraph replay FILE driver.py', followed by the driver's arguments")
     try:
         recorded = TaskReplay.read(file, trusting=trust)
     except UsageError as error:
@@ -58,7 +58,9 @@ def replay(driver: list[str], file: str, debugs: bool, profiles: bool, trust: bo
             raise
     finally:
         before_start.pop()
-    raise click.ClickException(f"{driver[0]} has not started job {recorded.index.job!r}: give it the job's arguments")
+    raise click.ClickException(
+        f"{driver[0]} did not start job {recorded.index.job!r}: pass the same arguments as in the real run"
+    )
 
 
 class _Replayed(BaseException):
@@ -77,7 +79,7 @@ class _Replaying:
         job.config = replace(job.config, checkpoint=None, resume="auto", log=None, record=None, replay="off", faults="")
         if name in index.earlier_jobs:
             index.earlier_jobs.remove(name)
-            say(f"job {name!r} precedes that of the replay, and runs in this process")
+            say(f"running job {name!r} in this process first, because it precedes the job to replay")
             return
         job.config = replace(job.config, seed=index.seed, random_streams=index.random_streams, strict=0)
         with thread_limit.applied(job.config.threads or index.numerics.threads):
@@ -89,7 +91,7 @@ class _Replaying:
         if config.name not in (index.job, index.job.rpartition(".")[0]) or config.num_tasks != index.num_tasks:
             say(
                 f"the replay is of job {index.job!r} with {index.num_tasks} tasks, but the driver starts "
-                f"{config.name!r} with {config.num_tasks}: give it the arguments of the real run"
+                f"{config.name!r} with {config.num_tasks}: pass the arguments of the real run"
             )
             return 1
         say(f"replaying {self.replay}")
@@ -109,8 +111,9 @@ class _Replaying:
             say(*player.report())
         if failure is not None and index.uses_devices and not uses_devices():
             say(
-                "the job ran this task on a GPU, and this process uses none. A replay puts recorded tensors back on "
-                "their device, since a CPU would compute other bits: run it on a machine with the same kind of GPU"
+                "the job ran this task on a GPU, but this process uses none. A replay puts recorded tensors back on "
+                "their device, since a CPU would not give bit-identical results: run it on a machine with the same "
+                "kind of GPU"
             )
         if failure is not None and self.debugs:
             pdb.post_mortem(failure.__traceback__)

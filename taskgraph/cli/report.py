@@ -40,12 +40,12 @@ def report(job: str | None, output: str | None) -> None:
     file = Path(output or _file_name(found.record)).expanduser()
     if file.suffix.lower() in (".json", ".py", ".pdf", ".png", ".svg") or _is_json(file):
         raise click.ClickException(
-            f"-o {output}: the report is HTML, so name a file such as {file.with_suffix('.html')}"
+            f"-o {output}: the report is HTML, so use a file name such as {file.with_suffix('.html')}"
         )
     try:
         file.write_bytes(page)
     except OSError as error:
-        raise click.ClickException(f"{file} cannot be written: {error.strerror}. Name another file by -o") from None
+        raise click.ClickException(f"{file} cannot be written: {error.strerror}. Choose another file with -o") from None
     click.echo(f"wrote {file}")
 
 
@@ -62,7 +62,7 @@ def _renderer() -> Callable[[Record], str]:
     """Import the page only now: its libraries are optional, and take a second to load."""
     if missing := [name for name in _LIBRARIES if find_spec(name) is None]:
         raise click.ClickException(
-            f"the report needs the extra `report` of taskgraph-mpi: pip install {' '.join(missing)}"
+            f"the report needs the `report` extra of taskgraph-mpi: pip install {' '.join(missing)}"
         )
     from taskgraph.report.document import render
 

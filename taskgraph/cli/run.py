@@ -66,7 +66,7 @@ LAUNCHER = click.option(
     type=click.Choice(["mpirun", "srun"]),
     default="mpirun",
     show_default=True,
-    help="What starts the ranks. With srun, the job is relaunched whenever a rank dies.",
+    help="The program that starts the ranks. With srun, the job is relaunched whenever a rank dies.",
 )
 CHECK = click.option(
     "--check", is_flag=True, help="Verify before the start that the job can be resumed, and remember the verdict."
@@ -75,7 +75,7 @@ CHECK_BUDGET = click.option(
     "--check-budget",
     metavar="TIME",
     type=Seconds(),
-    help="The time that --check may take. Default: 10m, or a quarter of a shorter time limit. Implies --check.",
+    help="Time limit for --check. Default: 10m, or a quarter of a shorter time limit. Implies --check.",
 )
 CHECK_IGNORE = click.option(
     "--check-ignore",
@@ -110,7 +110,8 @@ def default_budget(limit_s: float | None) -> float:
 @click.option(
     "--min-ranks",
     type=click.IntRange(1),
-    help="Fewest ranks with which tg.steps continues when hosts with GPUs are lost. Sets TASKGRAPH_OTHER_RANKS.",
+    help="Minimum number of ranks with which tg.steps continues when hosts with GPUs are lost. Sets "
+    "TASKGRAPH_OTHER_RANKS.",
 )
 @click.option(
     "--no-replace", is_flag=True, help="Do not relaunch a running job to replace lost ranks or to use new hosts."
@@ -127,7 +128,7 @@ def default_budget(limit_s: float | None) -> float:
     metavar="FILE.json|DIR",
     help="File or directory for the record that 'taskgraph report' reads. Sets TASKGRAPH_RECORD.",
 )
-@click.option("--requeue", is_flag=True, help="Let Slurm queue the job again after a stop, but not after scancel.")
+@click.option("--requeue", is_flag=True, help="Requeue the job in Slurm after a stop, but not after scancel.")
 @TORCH
 @click.option(
     "--stop-after",
@@ -175,7 +176,7 @@ def run(
     Ctrl-C do the same; a job without checkpoints simply ends.
 
     With --check, the job does not start if a resume would lose state. The check is made once for each version of the
-    program and its inputs, and never over the files of an unfinished run.
+    program and its inputs, and is skipped if it would overwrite the files of an unfinished run.
     """
     words, began = program(ctx.obj), time.monotonic()
     os.environ.setdefault("PYTHONHASHSEED", "0")  # else text has another hash, and a set another order, in each process
@@ -189,7 +190,7 @@ def run(
         os.environ["TASKGRAPH_OTHER_RANKS"] = "1"
     try:
         if not words:
-            raise UsageError("no driver: name a Python file, or write the command after a double dash")
+            raise UsageError("no driver: specify a Python file, or write the command after a double dash")
         refuse_unknown(os.environ)  # once, and not in a traceback of each rank
         launch = Launch(
             program=words,
@@ -204,7 +205,7 @@ def run(
             min_ranks=min_ranks,
         )
         if min_ranks is not None and min_ranks > launch.first.ranks:
-            raise UsageError(f"--min-ranks {min_ranks} is more than the job's {launch.first.ranks}: give at most that")
+            raise UsageError(f"--min-ranks {min_ranks} is more than the job's {launch.first.ranks} ranks: lower it")
         if dry_run:
             line = launch.command(launch.first).line
             for text in _described(launch):
@@ -271,7 +272,7 @@ def _check_first(
     try:
         result = precheck(request, config)
     except CheckInterrupted as interrupted:
-        say("the check was interrupted, and the job has not started")
+        say("the check was interrupted, so the job was not started")
         if requeue and interrupted.status == STOPPED_EARLY and launch.allocation is not None:
             _requeue(launch.allocation.job, ())
         sys.exit(interrupted.status)
@@ -309,12 +310,12 @@ def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
     # Slurm is asked only now: the job may have been cancelled while it wrote its checkpoint.
     match slurm.fate(os.environ):
         case slurm.BatchFate.CANCELLED:
-            say(f"job {job} was cancelled, and is not queued again: submit it again to resume")
+            say(f"job {job} was cancelled, so it was not requeued: submit it again to resume")
         case slurm.BatchFate.QUEUED:
-            say(f"Slurm has requeued job {job} by itself: it resumes unless it is cancelled")
+            say(f"Slurm has already requeued job {job}: it will resume unless it is cancelled")
             slurm.exclude(job, os.environ, broken_hosts)
         case slurm.BatchFate.TO_BE_QUEUED:
-            say(f"Slurm queues job {job} again")
+            say(f"requeuing Slurm job {job}")
             slurm.requeue(job, os.environ, broken_hosts)
 
 

@@ -187,7 +187,7 @@ def _facts(job: Found, slow: Stragglers | None) -> Iterator[tuple[str, Text]]:
     if record.checkpoint:
         yield "checkpoint", _saved(job, "checkpoint", record.checkpoint_at)
     if record.checkpoint_failure is not None:
-        yield "", _text(f"the last one has failed: {record.checkpoint_failure.text}", "red")
+        yield "", _text(f"the last one failed: {record.checkpoint_failure.text}", "red")
     yield "failures", _failures(job)
     if slow is not None:
         yield "slow", _text(str(slow), "bold red")
@@ -255,7 +255,7 @@ def _digest(job: Found, ranks: Sequence[RankRecord], slow: Stragglers | None, ro
     busiest = sorted(live, key=lambda one: -_computing(_times(job, one)))[: room - 1]
     tables.append(_ranks_table(job, busiest, slow))
     of_all = f"{counted(len(live), 'rank')} on {counted(hosts, 'host')}"
-    tables[-1].caption = f"the busiest of {of_all}; others: --host NAME, --all"
+    tables[-1].caption = f"the busiest of {of_all}; use --host NAME or --all to see the others"
     return tables
 
 

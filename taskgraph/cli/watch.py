@@ -18,7 +18,7 @@ from taskgraph.cli.jobs import JOB, JOB_HELP, Found, errors, find_job, find_jobs
 from taskgraph.record.commands import WATCHED_S
 from taskgraph.record.words import printable, several
 
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON, for programs.")
+_JSON = click.option("--json", "as_json", is_flag=True, help="Print machine-readable JSON.")
 _DRAW_S, _READ_S = 1.0, 0.25
 _ROWS = 48
 """How many lines a view has that is printed once."""
@@ -39,20 +39,20 @@ def status(job: str | None, as_json: bool) -> None:
         view.show(view.jobs_table(jobs), view.console())
     else:
         click.echo(
-            "No job of yours runs on this machine. For one that runs elsewhere, give the location of its checkpoints."
+            "You have no running jobs on this machine. To see a job that runs elsewhere, pass its checkpoint location."
         )
 
 
 @click.command(epilog=JOB_HELP)
 @JOB
-@click.option("--once", is_flag=True, help="Print the view once, as without a terminal.")
+@click.option("--once", is_flag=True, help="Print the view once and exit.")
 @click.option("--all", "all_ranks", is_flag=True, help="Print the view once, with a line for each rank.")
 @click.option("--host", metavar="NAME", help="Show only the ranks of this host.")
 @_JSON
 def top(job: str | None, once: bool, all_ranks: bool, host: str | None, as_json: bool) -> None:
     """Follow one job: its step and speed, what each rank does, and which one keeps the others waiting.
 
-    The percentages cover about the last half minute. Press q to leave.
+    The percentages cover about the last half minute. Press q to quit.
     """
     from taskgraph.cli import view
 

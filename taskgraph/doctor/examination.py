@@ -69,7 +69,7 @@ def _find_etcd(facts: Facts, environ: Mapping[str, str]) -> None:
     except TaskgraphError:
         facts.etcd_problem = "etcd is not installed"
     except (OSError, subprocess.SubprocessError, IndexError) as error:
-        facts.etcd_problem = f"etcd does not run: {error}"
+        facts.etcd_problem = f"etcd cannot be run: {error}"
 
 
 @contextmanager
@@ -103,9 +103,11 @@ def _run(words: Sequence[str], arguments: Sequence[str], environ: Mapping[str, s
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environ, timeout=LIMIT_S
         )
     except subprocess.TimeoutExpired:
-        raise TaskgraphError(f"it has not ended within {LIMIT_S:.0f} s") from None
+        raise TaskgraphError(f"it did not finish within {LIMIT_S:.0f} s") from None
     for line in done.stdout.splitlines():
         if MARK in line and not done.returncode:
             return json.loads(line.partition(MARK)[2])
     said = [line.strip() for line in done.stderr.splitlines() if line.strip("- ")]
-    raise TaskgraphError(" ".join(said if len(said) <= 8 else [*said[:5], "...", *said[-2:]]) or "it says nothing")
+    raise TaskgraphError(
+        " ".join(said if len(said) <= 8 else [*said[:5], "...", *said[-2:]]) or "it printed no error message"
+    )

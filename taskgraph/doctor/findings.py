@@ -12,7 +12,7 @@ from taskgraph.spelling import size
 FEW_BYTES = 1 << 30
 FEW_FILES = 1024
 _IN_MEMORY = ("tmpfs", "ramfs")
-_UNKNOWN = "not tried, since no job has run"
+_UNKNOWN = "not tested, because no job could be run"
 
 
 class Problem(NamedTuple):
@@ -57,23 +57,26 @@ def _mpi(facts: Facts) -> Said:
     if facts.mpi_problem:
         yield facts.mpi or "none"
         remedy = "load the module of your MPI, and install taskgraph under the same path on all hosts"
-        yield Problem("error", f"no job starts: {facts.mpi_problem}", remedy)
+        yield Problem("error", f"cannot start a job: {facts.mpi_problem}", remedy)
     elif facts.etcd_problem:
-        yield f"{facts.mpi}; no kill was tried, for lack of etcd"
+        yield f"{facts.mpi}; recovery was not tested, because etcd is unavailable"
     elif facts.survival_problem:
         yield facts.mpi
-        remedy = "fix the cause that it names, or try --no-ulfm, which relaunches a job whenever a rank dies"
-        yield Problem("error", f"a job has not survived a kill: {facts.survival_problem}", remedy)
+        remedy = "fix the reported cause, or try --no-ulfm, which relaunches a job whenever a rank dies"
+        yield Problem("error", f"the test job did not survive a killed rank: {facts.survival_problem}", remedy)
     else:
-        how = f"by a new launch ({facts.without_ulfm})" if facts.without_ulfm else "in place"
-        yield f"{facts.mpi}; a job has survived a kill {how}"
+        how = f"by relaunching ({facts.without_ulfm})" if facts.without_ulfm else "in place"
+        yield f"{facts.mpi}; the test job survived a killed rank {how}"
 
 
 def _hosts(facts: Facts) -> Said:
     slots = sum(facts.slots.values())
     yield f"{_few(list(facts.slots))}, with {slots} slot{'s' * (slots != 1)}, from {facts.origin}"
     if facts.silent:
-        remedy = "take it off the list, or see that its slurmd runs, or that 'ssh HOST true' works without a password"
+        remedy = (
+            "remove it from the host list, or check that its slurmd is running or that 'ssh HOST true' works without "
+            "a password"
+        )
         yield Problem("warning", f"{_few(facts.silent)}: no answer", remedy)
 
 
@@ -89,8 +92,8 @@ def _network(facts: Facts) -> Said:
     where = f"within {link.hosts[0]}" if is_local else f"from {link.hosts[0]} to {link.hosts[1]}"
     yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s"
     if link.interface and devices and not is_local:
-        remedy = "use the MPI of the cluster, which was built for that network, and do not give --ulfm"
-        yield Problem("warning", f"messages take TCP, although there is {devices[0]}", remedy)
+        remedy = "use the MPI of the cluster, which was built for that network, and do not pass --ulfm"
+        yield Problem("warning", f"messages are sent over TCP, although {devices[0]} is available", remedy)
 
 
 def _memory(facts: Facts) -> Said:
@@ -102,24 +105,31 @@ def _memory(facts: Facts) -> Said:
     yield f"{size(least.free_bytes)} free in {least.directory}; {files} open files"
     elsewhere = "set TASKGRAPH_DIRECTORY to another directory in memory"
     for hosts in _where(facts, lambda host: host.free_bytes < FEW_BYTES):
-        what = f"{hosts}: only {size(least.free_bytes)} are free, and snapshots need three times the state"
+        what = f"{hosts}: only {size(least.free_bytes)} are free, and snapshots need three times the size of the state"
         yield Problem("warning", what, f"enlarge it (mount -o remount,size=, docker --shm-size=), or {elsewhere}")
     for hosts in _where(facts, lambda host: host.filesystem not in _IN_MEMORY):
         yield Problem("warning", f"{hosts}: {least.directory} is not in memory, so snapshots are slow", elsewhere)
     for hosts in _where(facts, lambda host: host.is_emptied_at_logout):
-        remedy = f"ask for RemoveIPC=no in logind.conf, run 'loginctl enable-linger' there, or {elsewhere}"
+        remedy = (
+            "ask your administrator for RemoveIPC=no in logind.conf, run 'loginctl enable-linger' there, or "
+            f"{elsewhere}"
+        )
         yield Problem("warning", f"{hosts}: systemd empties /dev/shm when your last login there ends", remedy)
     for hosts in _where(facts, lambda host: host.open_files is not None and host.open_files < FEW_FILES):
-        yield Problem("warning", f"{hosts}: a rank may open only {files} files", f"run 'ulimit -n {FEW_FILES}' before")
+        yield Problem(
+            "warning",
+            f"{hosts}: a rank may open only {files} files",
+            f"run 'ulimit -n {FEW_FILES}' before starting the job",
+        )
     for hosts in _where(facts, lambda host: bool(host.devices) and (host.locked_bytes or FEW_BYTES) < FEW_BYTES):
-        remedy = "run 'ulimit -l unlimited' before, or ask for that limit"
-        yield Problem("warning", f"{hosts}: a rank may lock too little memory for the fast network", remedy)
+        remedy = "run 'ulimit -l unlimited' before starting the job, or ask your administrator to raise the limit"
+        yield Problem("warning", f"{hosts}: the limit on locked memory is too low for the fast network", remedy)
 
 
 def _etcd(facts: Facts) -> Said:
     yield facts.etcd or "none"
     if facts.etcd_problem:
-        remedy = "run 'taskgraph get-etcd', or name a running etcd in TASKGRAPH_ETCD"
+        remedy = "run 'taskgraph get-etcd', or set TASKGRAPH_ETCD to a running etcd"
         yield Problem("error", facts.etcd_problem, remedy)
 
 
@@ -128,18 +138,16 @@ def _checkpoints(facts: Facts) -> Said:
     if facts.checkpoint is None:
         yield "none"
         yield Problem(
-            "warning", "a time limit would cost a job all its work", "set TASKGRAPH_CHECKPOINT, or --checkpoint"
+            "warning", "a job would lose all its work at a time limit", "set TASKGRAPH_CHECKPOINT, or --checkpoint"
         )
     elif facts.checkpoint_problem:
         yield facts.checkpoint
-        yield Problem(
-            "error", f"it cannot be written: {facts.checkpoint_problem}", "choose a location that you may write"
-        )
+        yield Problem("error", f"it cannot be written: {facts.checkpoint_problem}", "choose a writable location")
     else:
         seeing = sum(not host.checkpoint_problem for host in facts.hosts)
         yield f"{facts.checkpoint} can be written, and {seeing} of {len(facts.hosts)} hosts see it"
         for hosts in _where(facts, lambda host: bool(host.checkpoint_problem)):
-            yield Problem("error", f"{hosts}: what the first host writes is not there", shared)
+            yield Problem("error", f"{hosts}: files written by the first host are not visible there", shared)
         if facts.checkpoint_filesystem in _IN_MEMORY:
             yield Problem("warning", "it is in memory, and is lost with its host", shared)
 

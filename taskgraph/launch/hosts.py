@@ -100,7 +100,7 @@ def keeping_last(read: Callable[[], Mapping[str, int]]) -> Callable[[], Mapping[
             last, problem = read(), ""
         except UsageError as error:
             if str(error) != problem:
-                log.warning("%s; the job keeps the hosts that it had", error)
+                log.warning("%s; the job keeps its current hosts", error)
             problem = str(error)
         return last
 

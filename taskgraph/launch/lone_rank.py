@@ -17,10 +17,12 @@ _VARIABLES = [f"OMPI_COMM_WORLD_{name}" for name in ("SIZE", "RANK", "LOCAL_SIZE
 _SCRIPT = f'[ -z "$PMIX_RANK" ] || {{ unset {" ".join(_VARIABLES)}; export {LONE_RANK}=1; }}; exec "$@"'
 
 MISLED = (
-    f"the failing code looks at {_SIZE}, which Open MPI sets even for one rank. "
-    f"The next launch hides it, as {LONE_RANK}=1 does from the start"
+    f"the failing code reads {_SIZE}, which Open MPI sets even for one rank. The next launch hides it; set "
+    f"{LONE_RANK}=1 to hide it from the start"
 )
-MAYBE_MISLED = f"if the program works under plain python, {_SIZE} may have misled a library: {LONE_RANK}=1 hides it"
+MAYBE_MISLED = (
+    f"if the program works under plain python, {_SIZE} may have misled a library: set {LONE_RANK}=1 to hide it"
+)
 
 
 def without_variables(program: Sequence[str]) -> list[str]:

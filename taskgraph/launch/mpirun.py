@@ -89,8 +89,10 @@ def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:
             return found
         others.append(f"{path} ({found.mpi if isinstance(found, Launcher) else found})")
     instead = f"; found: {', '.join(others)}" if others else ""
-    instead += ". If srun starts its programs, as on a Cray, give --launcher srun" * ("SLURM_JOB_ID" in environ)
-    raise UsageError(f"no mpirun of {built}, which taskgraph uses, is beside {sys.executable} or on PATH{instead}")
+    instead += ". If srun starts its programs, as on a Cray, pass --launcher srun" * ("SLURM_JOB_ID" in environ)
+    raise UsageError(
+        f"cannot find the mpirun of {built}, which taskgraph uses, beside {sys.executable} or on PATH{instead}"
+    )
 
 
 def _candidates(path: str) -> Iterator[str]:

@@ -42,7 +42,7 @@ def speed_plot(record: Record) -> Markup | None:
         if boundaries:
             panels[1].set(ylabel="a snapshot", ylim=(0, 1.2 * max(event.cost_s for event in boundaries) or 1))
             panels[1].yaxis.set_major_formatter(FuncFormatter(lambda seconds, _: words.duration(seconds)))
-        panels[-1].set(xlabel=f"{unit}s of running", xlim=(0, 1.01 * end_s / unit_s))
+        panels[-1].set(xlabel=f"running time in {unit}s", xlim=(0, 1.01 * end_s / unit_s))
         plot.figure.align_ylabels()
         return plot.element()
 

@@ -37,7 +37,7 @@ def files_as_found(environ: Mapping[str, str], shared: Path | None = None) -> It
     try:
         recorder = FileRecorder(root)
     except OSError as error:
-        log.warning("the files that the program writes stay as it leaves them: %s", error)
+        log.warning("the files that the program writes will not be restored afterwards: %s", error)
         yield dict(environ)
         return
     address = recorder.address if shared is None else f"{recorder.settings.token}{shared / 'settings'}"
@@ -65,7 +65,7 @@ def _undo(own: Path, jobs: Path) -> None:
     journal = FileJournal(own / f"{jobs.name}.0")
     left = journal.undo_all(own / "start")
     for why in dict.fromkeys(left.values()):
-        log.warning("these files are not as they were: %s (%s)", listed(one for one in left if left[one] == why), why)
+        log.warning("these files could not be restored: %s (%s)", listed(one for one in left if left[one] == why), why)
     if journal.stash.clear_out():
         log.warning("their old content is in %s", shown(journal.stash.directory))
     stashes = [FileJournal(one).stash.directory for one in jobs.glob("*")]

@@ -265,7 +265,7 @@ class Check:
             runs += [self.record(3)] if self._results(runs) else []
         except OutOfTime:
             names = listed(dict.fromkeys(one.path for one in later)) or "the output"
-            raise OutOfTime(f"a resume has changed {names}, and the check could not find out why") from None
+            raise OutOfTime(f"a resume changed {names}, and the check could not find out why") from None
         random = {(one.task, one.path) for one in differences(resumed, runs[2], self.ignore)}
         lost = [one for one in later if (one.task, one.path) not in random]
         unrepeatable = [one for one in later if (one.task, one.path) in random]
@@ -307,9 +307,9 @@ class Check:
         if status == 0 and records:
             return CheckRecord.of(records)
         what = "the program" if plan.writes else "the resumed program"
-        how = f"has not started job {self.plan.job}" if status == 0 else f"has failed with status {status}"
+        how = f"did not start job {self.plan.job}" if status == 0 else f"failed with status {status}"
         if status is None:
-            how = f"has not done its steps within {self.timeout_s:g} s: give fewer --steps, or a --timeout"
+            how = f"did not finish its steps within {self.timeout_s:g} s: lower --steps, or raise --timeout"
         text = b"".join(path.read_bytes() for path in (output, *logs))[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
         failure = TaskgraphError if plan.writes or status is None else ResumeFailed
         raise failure(f"{what} {how}" + (f". It printed:\n{text}" if text else ""))

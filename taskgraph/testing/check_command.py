@@ -134,7 +134,7 @@ def remember(result: CheckResult, own_options: Mapping[str, str]) -> None:
         try:
             CheckpointStore(own_options["checkpoint"], own_options["name"]).put_check_result(result.encode())
         except TaskgraphError as error:
-            say(f"the result of the check is not remembered: {error}")
+            say(f"the result of the check could not be stored: {error}")
 
 
 def _verdict_of(found: Findings) -> ResumeVerdict:
@@ -143,16 +143,14 @@ def _verdict_of(found: Findings) -> ResumeVerdict:
         return ResumeVerdict(Assurance.NOT_PROTECTED, first.gaps[0])
     if found.lost or found.results:
         names = listed(outermost(difference.path for difference in found.lost)) or "the output"
-        return ResumeVerdict(Assurance.NOT_PROTECTED, f"the check has found that a resume changes {names}")
+        return ResumeVerdict(Assurance.NOT_PROTECTED, f"the check found that a resume changes {names}")
     if found.unrepeatable:
         names = listed(outermost(difference.path for difference in found.unrepeatable))
-        return ResumeVerdict(
-            Assurance.NOT_VERIFIED, f"the check has found that {names} can differ even without a resume"
-        )
+        return ResumeVerdict(Assurance.NOT_VERIFIED, f"the check found that {names} can differ even without a resume")
     if found.reservation is not None:
         return found.reservation
     if not first.has_evidence():
-        return ResumeVerdict(Assurance.NOT_VERIFIED, "the checked steps have changed nothing but counters")
+        return ResumeVerdict(Assurance.NOT_VERIFIED, "the checked steps changed nothing but counters")
     return ResumeVerdict(Assurance.VERIFIED, f"the program has passed a check of {_extent(first)} after a resume")
 
 

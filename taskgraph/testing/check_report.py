@@ -10,15 +10,15 @@ from taskgraph.testing.check import CheckRecord, Difference, Findings
 _MOST = 8
 
 _WAYS_OUT = """\
-A failure or a resume would change the result. What differs first is computed from state that taskgraph cannot see, such
-as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each step,
-as by a seed from the number of the step; make the object in each step; or teach taskgraph how to keep it, by
-tg.register or tg.register_global. In a graph program, protect it. What np.empty has left unwritten differs too, and
-does no harm: name it by {ignore} PATH."""
+A failure or a resume would change the result. The first value that differs depends on state that taskgraph cannot see,
+such as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each
+step (for example, seed it with the step number), create the object in each step, or define how to save it with
+tg.register or tg.register_global. In a graph program, protect it. Uninitialized memory from np.empty also differs,
+which is harmless: exclude it with {ignore} PATH."""
 
 _UNREPEATABLE = """\
 These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
-numbers without a seed. Give it seeds, and use {ignore} PATH for values that do not affect the result."""
+numbers without a seed. Seed them, and use {ignore} PATH for values that do not affect the result."""
 
 
 def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
@@ -44,11 +44,11 @@ def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
         yield f"OK: {values} values are the same after a resume, from {steps[0]} to {steps[-1]}."
         if first.uses_steps:
             lines = counted(sum(map(len, first.printed)), "printed line")
-            yield f"So are {lines} and {counted(len(first.files), 'file')}."
+            yield f"The same holds for {lines} and {counted(len(first.files), 'file')}."
         if found.reservation is not None:
             yield f"But the program is {found.reservation}. If you know that this does no harm, pass {ignore} PATH."
         elif not first.has_evidence():
-            yield "But these steps have changed nothing except counters, so this does not verify the program."
+            yield "But these steps changed nothing except counters, so this does not verify the program."
         yield "State that the program first uses in a later step is not checked; raise --steps for that."
 
 

@@ -73,7 +73,7 @@ def _rounding(expected: NDArray[np.generic], found: NDArray[np.generic]) -> str:
     """Say so if two arrays differ only within the precision of their type."""
     first, second = (excerpts_of({"": array}).get("") for array in (expected, found))
     error = first and second and rounding_error(first, second)
-    return f"; its samples differ by {error:.0e} of their size, as by rounding" if error else ""
+    return f"; its samples differ by {error:.0e} of their size, which suggests rounding" if error else ""
 
 
 def _rows(array: NDArray[np.generic]) -> NDArray[np.uint8]:

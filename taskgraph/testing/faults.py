@@ -143,6 +143,6 @@ def _when(epoch: Epoch | None, step: int | None) -> Epoch:
     number = step if epoch is None else epoch
     if number is None or (epoch is not None and step is not None):
         raise UsageError(
-            f"epoch={epoch}, step={step}: give the epoch of a graph program, or the step of a loop program"
+            f"epoch={epoch}, step={step}: pass the epoch of a graph program, or the step of a loop program"
         )
     return number

@@ -43,5 +43,5 @@ def run_function(
         path = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}  # the module of the function has to be found
         done = spmd.run(_DRIVER, ranks=ranks, args=[program, result], env=path, ulfm=True, timeout_s=timeout_s)
         if done.status:
-            raise TaskgraphError(f"{function.__name__} has failed: {done}")
+            raise TaskgraphError(f"{function.__name__} failed: {done}")
         return pickle.loads(result.read_bytes()) if result.exists() else None

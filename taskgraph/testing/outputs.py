@@ -49,7 +49,9 @@ class Outputs:
     def __init__(self, patterns: Sequence[str]) -> None:
         for pattern in patterns:
             if Path.cwd().is_relative_to(Path(pattern).resolve()):
-                raise UsageError(f"--output {pattern} is where the driver runs: name only the files that it writes")
+                raise UsageError(
+                    f"--output {pattern} is the driver's working directory: list only the files that it writes"
+                )
         self._patterns = patterns
         self._aside: list[Path] = []
         self._before: dict[Path, set[str]] = {}
@@ -61,7 +63,7 @@ class Outputs:
             aside = path.with_name(path.name + ASIDE)
             if aside.exists():
                 self._put_back()
-                raise UsageError(f"{aside} is left from a taskgraph chaos that was killed: rename or remove it")
+                raise UsageError(f"{aside} is left over from a taskgraph chaos that was killed: rename or remove it")
             path.rename(aside)
             self._aside.append(aside)
         walk = itertools.islice(os.walk(Path.cwd()), MOST_DIRECTORIES)

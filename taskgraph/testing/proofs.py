@@ -178,7 +178,7 @@ def judge_end(reference: Proof, proof: Proof | None) -> tuple[Comparison, str]:
     if proof is None:
         return Comparison.WRONG, "the job did not start"
     if not proof.ends:
-        return Comparison.WRONG, "no rank came to the end"
+        return Comparison.WRONG, "no rank reached the end"
     messages = {message for _, message in proof.ends.values() if message}
     statuses = {status for status, _ in proof.ends.values()}
     if proof.result_died_with is not None:

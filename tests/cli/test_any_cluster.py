@@ -81,5 +81,5 @@ def test_the_doctor_tries_this_machine(tmp_path):
     assert done.returncode == 0, done
     summaries = {subject: one["summary"] for subject, one in json.loads(done.stdout)["findings"].items()}
     assert list(summaries) == ["MPI", "hosts", "network", "memory", "etcd", "checkpoints"]
-    assert "has survived a kill" in summaries["MPI"] and summaries["network"].startswith("shared memory within")
+    assert "survived a killed rank" in summaries["MPI"] and summaries["network"].startswith("shared memory within")
     assert summaries["checkpoints"].endswith("1 of 1 hosts see it") and not list(tmp_path.iterdir())

@@ -154,7 +154,7 @@ def test_each_case_of_a_driver_has_a_name_of_its_own():
 
 def test_it_warns_of_a_missing_checkpoint_and_of_its_options_behind_the_driver():
     said = CliRunner().invoke(main, ["slurm", "script", "d.py", "--time=2h"]).stderr
-    assert "--time comes after the driver" in said and "there is no --checkpoint" in said
+    assert "--time comes after the driver" in said and "no --checkpoint" in said
     assert not CliRunner().invoke(main, ["slurm", "script", "--checkpoint", "/c", str(RING)]).stderr
 
 

@@ -68,7 +68,7 @@ KILLED = (1, "fault", {"fault": "kill rank=1 epoch=3 phase=compute", "point": "c
         ([KILLED, state(0, 0, "x"), end(0), end(2)], Comparison.WRONG, "no final state of tasks 1"),
         ([KILLED, end(0, 1, "bad"), end(2, 1, "bad")], Comparison.WRONG, "it ended with status 1: bad"),
         ([KILLED, state(0, 0, "x"), state(2, 1, "y"), end(0)], Comparison.WRONG, "ranks 2 did not reach the end"),
-        ([KILLED], Comparison.WRONG, "no rank came to the end"),
+        ([KILLED], Comparison.WRONG, "no rank reached the end"),
         ([KILLED, end(0, 1, LOST), end(2, 1, LOST)], Comparison.LOST, LOST),
         ([KILLED, end(0, 1, LOST), end(2)], Comparison.WRONG, "ranks disagree on the end"),
         (

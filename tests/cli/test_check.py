@@ -132,8 +132,8 @@ def test_a_graph_is_checked_too(tmp_path, value, status, said):
 @pytest.mark.parametrize(
     ("source", "said"),
     [
-        (loop("total += totl"), "the program has failed with status 1. It printed:\nTraceback"),
-        ("print('hello')", "the program has not started job 1"),
+        (loop("total += totl"), "the program failed with status 1. It printed:\nTraceback"),
+        ("print('hello')", "the program did not start job 1"),
         (loop("pass").replace("comm.steps", "range"), "no state to check"),
     ],
 )

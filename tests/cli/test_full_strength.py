@@ -115,8 +115,8 @@ def test_a_graph_spreads_out_when_its_hostfile_gets_more_slots_and_snapshots_rea
 @pytest.mark.parametrize(
     ("fate", "said"),
     [
-        ("raise SystemExit(3)", "have ended with status 3"),
-        ("os.environ['OMPI_COMM_WORLD_RANK'] == '1' and os.kill(os.getpid(), 9)", "have lost one of them"),
+        ("raise SystemExit(3)", "exited with status 3"),
+        ("os.environ['OMPI_COMM_WORLD_RANK'] == '1' and os.kill(os.getpid(), 9)", "lost a process while starting"),
     ],
 )
 def test_a_launch_that_fails_leaves_the_job_running_and_is_tried_again(tmp_path, fate, said):
@@ -125,7 +125,7 @@ def test_a_launch_that_fails_leaves_the_job_running_and_is_tried_again(tmp_path,
     with supervised([], ranks=2, program=program) as job:
         job.wait_for_line("^step 1 on 2")
         broken.touch()
-        kill_and_wait(job, f"the new ranks {said}; the job continues as it is")
+        kill_and_wait(job, f"the new ranks {said}; the job continues unchanged")
         broken.unlink()
         end_after_relaunch(job, tmp_path)
         done = job.finish(LIMIT_S)
@@ -148,7 +148,7 @@ def test_a_rank_that_outlives_a_failed_launch_does_not_decide_how_the_next_one_e
     with supervised([], ranks=2, program=driver(tmp_path, before)) as job:
         job.wait_for_line("^step 1 on 2")
         broken.touch()
-        kill_and_wait(job, "the job continues as it is")
+        kill_and_wait(job, "the job continues unchanged")
         broken.unlink()
         job.wait_for_line("relaunch 1 goes on", LIMIT_S)
         orphan = psutil.Process(int(late.read_text()))

@@ -122,7 +122,7 @@ def test_there_is_one_backup_unless_the_user_wants_otherwise_or_there_is_one_pod
 def test_a_job_in_a_queue_waits_for_kueue_and_should_have_checkpoints():
     job = manifest("--queue", "team", "fit.py")["Job"]
     assert (job["spec"]["suspend"], job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"]) == (True, "team")
-    assert "begins again" in invoke("--queue", "team", "fit.py").stderr
+    assert "restarts from the beginning" in invoke("--queue", "team", "fit.py").stderr
     assert not invoke("--queue", "team", "--volume", "v", "fit.py").stderr
 
 

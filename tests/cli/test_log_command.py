@@ -26,7 +26,7 @@ def test_tensorboard_reads_the_means_of_the_tasks(tmp_path):
     assert log(file, "--tensorboard", directory).exit_code == 0
     events = EventAccumulator(str(directory)).Reload().Tensors("a,b")
     assert [(event.step, *event.tensor_proto.float_val) for event in events] == [(0, 1.5), (7, 0.25)]
-    assert "has a run already" in log(file, "--tensorboard", directory).output
+    assert "already contains a run" in log(file, "--tensorboard", directory).output
 
 
 def test_other_files_are_refused(tmp_path):

@@ -78,7 +78,7 @@ def test_a_new_run_is_checked_again_only_after_an_edit(tmp_path):
 def test_a_program_that_loses_state_on_one_rank_does_not_start(tmp_path):
     done = run(walk(tmp_path, "u += comm.rank * libc.rand()"), flags=["--check"])
     assert (done.status, done.stdout, files_in(tmp_path)) == (1, "", {}), done
-    assert last_line(done).startswith("NOT PROTECTED: the check has found that a resume changes u"), done
+    assert last_line(done).startswith("NOT PROTECTED: the check found that a resume changes u"), done
 
 
 @pytest.mark.soak

@@ -42,7 +42,7 @@ def test_the_page_may_go_to_another_file_or_the_standard_output():
 def test_the_page_does_not_replace_a_record():
     Path("kept").write_text("{}")
     for name in ("run.json", "kept"):
-        assert "the report is HTML, so name a file such as" in report("-o", name).output
+        assert "the report is HTML, so use a file name such as" in report("-o", name).output
         assert Path(name).read_bytes().startswith(b"{")
 
 

@@ -100,7 +100,7 @@ def test_three_relaunches_without_progress_end_the_job_with_the_reason():
         done = job.finish(LIMIT_S)
     assert done.status not in (0, None)
     assert done.stderr.count("launching it again") == 4, done  # the first finds boundary 1, which is progress
-    assert re.search(r"3 relaunches in a row made no progress. Each time task \d was running", done.stderr), done
+    assert re.search(r"3 relaunches in a row made no progress. Task \d was running", done.stderr), done
 
 
 def test_a_misspelt_variable_is_refused_once_and_before_the_launch():
@@ -185,7 +185,9 @@ def test_a_job_of_which_a_rank_is_killed_while_the_others_start_is_launched_agai
         job.wait_for_line("rank 1 is alone")
         (waiting,) = [pid for pid in job.ranks().values() if wait_for_note(pid)]
         os.kill(waiting, signal.SIGKILL)
-        job.wait_for_line("the launcher hung after a rank had been killed before the job was over: launching it again")
+        job.wait_for_line(
+            "the launcher hung after a rank had been killed before the job had finished: launching it again"
+        )
         may_start.touch()
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
@@ -263,7 +265,7 @@ def test_a_job_with_checkpoints_gets_the_chance_to_write_one(tmp_path, number):
         job.kill(number)
         done = job.finish(LIMIT_S)
     assert done.status == STOPPED_EARLY, done
-    assert f"'taskgraph run' got {number.name}" in done.stderr, done
+    assert f"'taskgraph run' received {number.name}" in done.stderr, done
     assert "launching it again" not in done.stderr
 
 

@@ -86,20 +86,20 @@ def test_among_several_jobs_the_one_that_runs_is_meant_or_the_user_has_to_choose
     stored(stored(tmp_path), name="old", state="finished")
     assert command("top", tmp_path).stdout.startswith("heat")
     refused = command("top", stored(tmp_path, name="other"))
-    assert refused.exit_code == 1 and f"name one: {tmp_path}/heat, {tmp_path}/other" in refused.output
+    assert refused.exit_code == 1 and f"specify one: {tmp_path}/heat, {tmp_path}/other" in refused.output
 
 
 @pytest.mark.parametrize("verb", ["status", "top", "save", "stop", "stacks"])
 def test_what_is_no_job_is_refused_with_the_way_out(verb, tmp_path):
     (tmp_path / "notes.json").write_text("{}")
-    assert "give the location of its checkpoints" in command(verb).output
+    assert "checkpoint location" in command(verb).output
     assert "'haet' is neither one of your jobs" in command(verb, "haet").output
     assert "notes.json is not the record" in command(verb, tmp_path / "notes.json").output
 
 
 def test_a_job_that_does_not_answer_gets_no_command_that_its_next_run_would_find(tmp_path):
     refused = command("stop", "--timeout", "1", stored(tmp_path))
-    assert refused.exit_code == 1 and "does not answer" in refused.output
+    assert refused.exit_code == 1 and "is not responding" in refused.output
     assert os.listdir(tmp_path / "heat") == ["record.json"]
 
 

@@ -81,7 +81,7 @@ def test_a_job_is_watched_saved_and_stopped_from_a_login_node_and_its_record_goe
         stopped = re.search(r"has stopped: \w+ (\d+) is saved", command("stop", store, env=login_node).stdout)
         done = job.finish(LIMIT_S)
     assert seen["step"] <= int(saved[1]) <= int(stopped[1]) and done.status == 75, done
-    assert re.search(r"taskgraph: .* in all: \d+ % computing", done.stderr), done
+    assert re.search(r"taskgraph: .* in total: \d+ % computing", done.stderr), done
     assert "is not running: it has stopped" in command("save", store).output
 
     (tmp_path / "hurry").touch()
@@ -108,7 +108,7 @@ def test_under_mpirun_top_and_the_closing_lines_name_a_slow_rank_and_no_other(ki
     done = job.finish(LIMIT_S)
     assert (seen["stragglers"] or {"ranks": []})["ranks"] == slow
     assert re.findall(r"rank (\d) on host \S+ keeps the others waiting", done.stderr) == list(map(str, slow)), done
-    assert re.search(r"s in all: \d+ % computing, \d+ % waiting, \d+ % saving\n", done.stderr), done
+    assert re.search(r"s in total: \d+ % computing, \d+ % waiting, \d+ % saving\n", done.stderr), done
     assert refused.exit_code == 1 and "has no checkpoint location" in refused.output
 
 
@@ -119,7 +119,7 @@ def test_the_record_and_the_progress_line_go_on_after_a_relaunch(kind, tmp_path,
     with supervised([kind, ENDLESS, "--tasks", 3], ranks=3, program=PROGRAM, env=env) as job:
         before = top_when(name, lambda seen: seen["step"] > 40)
         kill_launcher(job)
-        job.wait_for_line("the failure has cost a pause of", LIMIT_S)
+        job.wait_for_line("the failure caused a pause of", LIMIT_S)
         after = top_when(name, lambda seen: seen["failures"] and seen["step"] > before["step"])
         job.wait_for_line(rf"(?:step|epoch) [1-9]\d\d+ of {ENDLESS}", LIMIT_S)
         job.kill(signal.SIGTERM)
@@ -203,7 +203,7 @@ def test_a_busy_job_survives_any_number_of_looks_at_its_stacks(kind, mpirun, nam
     top_when(name, lambda seen: seen["step"])
     for _ in range(40):
         assert re.findall(r"^ranks? (.*):", stacks := command("stacks", name).stdout, re.MULTILINE), stacks
-        assert "answer" not in stacks
+        assert "answer" not in stacks and "respond" not in stacks
     assert not job.wait(0)
     job.kill(signal.SIGTERM)
     job.finish(LIMIT_S)
@@ -239,7 +239,7 @@ def test_a_job_that_is_not_watched_has_no_record_and_no_closing_lines(mpirun, na
     job = mpirun.start(PROGRAM, ranks=2, args=["steps", 60], env=env | {"TASKGRAPH_WATCH": "off"})
     while not job.wait(0.5):
         assert name not in command("status").stdout
-    assert "in all" not in job.finish(LIMIT_S).stderr
+    assert "in total" not in job.finish(LIMIT_S).stderr
 
 
 @pytest.mark.soak

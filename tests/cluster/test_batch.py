@@ -41,7 +41,7 @@ def test_a_warning_by_hand_leads_to_a_checkpoint_and_a_requeue_that_goes_on_from
     job.wait_for_line(f"^epoch {SHORT}$")
     lab.run(HEAD, "scancel", "--signal=USR1", "--batch", job.number)
     assert_gone_on(job)
-    assert "Slurm queues job" in job.text()
+    assert "requeuing Slurm job" in job.text()
     assert_nothing_left(lab, lab.names)
 
 
@@ -59,14 +59,14 @@ def test_a_task_of_an_array_that_stops_is_queued_again_alone(
         [("COMPLETED", "0")],
         [("COMPLETED", "1")],
     ], job.text()
-    assert f"Slurm queues job {job.number}_1 again" in job.text()
+    assert f"requeuing Slurm job {job.number}_1" in job.text()
 
 
 def test_the_warning_before_the_time_limit_does_the_same(
     lab: Lab, submit: Callable[..., Batch], checkpoint: dict[str, str]
 ):
     job = submit(ring("--requeue", epochs=60, ms=1000), *TWO_HOSTS, "--time=1", "--signal=B:USR1@15", env=checkpoint)
-    job.wait_for_line("Slurm queues job")
+    job.wait_for_line("requeuing Slurm job")
     job.wait_for_line(r"^epoch \d+$")
     lab.run(HEAD, "scontrol", "update", f"jobid={job.number}", "timelimit=10")
     assert_gone_on(job, epochs=60)

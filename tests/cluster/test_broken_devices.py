@@ -26,9 +26,9 @@ def expected():
 @pytest.mark.parametrize(
     ("hosts", "flags", "backups", "said"),
     [
-        (3, ["--spare-hosts", "1"], 1, "the job takes in n3"),
-        (3, ["--spare-hosts", "1", "--launcher", "srun"], 0, "the work so far is saved(?s:.*)the job takes in n3"),
-        (2, [], 0, "has no spare host(?s:.*)the work so far is saved(?s:.*)Slurm queues job"),
+        (3, ["--spare-hosts", "1"], 1, "the job expands to n3"),
+        (3, ["--spare-hosts", "1", "--launcher", "srun"], 0, "the work so far is saved(?s:.*)the job expands to n3"),
+        (2, [], 0, "has no spare host(?s:.*)the work so far is saved(?s:.*)requeuing Slurm job"),
     ],
     ids=["a spare", "a spare, but no backups", "no spare"],
 )
@@ -40,7 +40,7 @@ def test_a_job_finishes_without_the_host_whose_device_stays_broken(lab, submit, 
     job = submit(command, f"--nodes={hosts}", "--ntasks-per-node=1", "--no-kill", "--requeue", "-D", folder, env=env)
     assert job.finish(300) == "COMPLETED", job.text()
     assert results(job.text()) == expected != [], job.text()
-    assert job.text().count("a device on n2 has failed") == 2, job.text()
+    assert job.text().count("a device on n2 failed") == 2, job.text()
     assert re.search(f"{said}(?s:.*)goes on at step [1-5]", job.text()), job.text()
     assert_nothing_left(lab, lab.names)
 
@@ -53,7 +53,7 @@ def test_a_job_without_a_spare_goes_on_with_fewer_ranks_if_it_may(lab, submit):
     job = submit(command, "--nodes=3", "--ntasks-per-node=1", "--no-kill", "-D", folder, env=env)
     assert job.finish(300) == "COMPLETED", job.text()
     assert re.search(
-        "continues with 2 of its 3 ranks(?s:.*)restored from the checkpoint: weights(?s:.*)goes on at step [1-5]",
+        "Continuing with 2 of 3 ranks(?s:.*)restored from the checkpoint: weights(?s:.*)goes on at step [1-5]",
         job.text(),
     )
     ranks, sums = zip(*sorted(re.findall(r"result (\d) (\S+)", job.text())), strict=True)

@@ -39,7 +39,7 @@ def test_a_cancelled_job_writes_a_checkpoint_and_does_not_come_back(lab, submit,
     job.wait_for_line("^step 30$")
     lab.run(HEAD, "scancel", job.number)
     assert (job.finish(), restarts(lab, job)) == ("CANCELLED", 0), job.text()
-    assert "was cancelled, and is not queued again" in job.text(), job.text()
+    assert "was cancelled, so it was not requeued" in job.text(), job.text()
     assert tg.load_checkpoint(place).step >= 30, job.text()
     assert_nothing_left(lab, lab.names)
 
@@ -47,7 +47,7 @@ def test_a_cancelled_job_writes_a_checkpoint_and_does_not_come_back(lab, submit,
 def test_a_job_that_reaches_its_time_limit_without_a_warning_is_queued_again(lab, submit, place):
     job = submit_ring(submit, place, "--nodes=2", "--ntasks-per-node=1", "--time=1", ms=500)
     job.wait_for_line("goes on at step [1-9]")
-    assert "Slurm queues job" in job.text()
+    assert "requeuing Slurm job" in job.text()
     assert restarts(lab, job) == 1
 
 
@@ -56,7 +56,7 @@ def test_a_job_that_slurm_has_requeued_is_not_requeued_again(lab, submit, place)
     job.wait_for_line("^step 30$")
     lab.run(HEAD, "scontrol", "requeue", job.number)
     job.wait_for_line("goes on at step [1-9]")
-    assert "Slurm has requeued job" in job.text(), job.text()
+    assert "Slurm has already requeued job" in job.text(), job.text()
     assert restarts(lab, job) == 1
 
 
@@ -66,5 +66,5 @@ def test_a_requeued_job_that_is_cancelled_while_it_writes_its_checkpoint_does_no
     lab.run(HEAD, "scontrol", "requeue", job.number)
     lab.run(HEAD, "scancel", job.number)
     assert job.finish() == "CANCELLED", job.text()
-    assert "Slurm queues job" not in job.text(), job.text()
+    assert "requeuing Slurm job" not in job.text(), job.text()
     assert "goes on at" not in job.text(), job.text()

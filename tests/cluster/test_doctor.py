@@ -35,7 +35,7 @@ def test_a_healthy_allocation_gets_a_line_for_each_subject_and_no_warning(lab, s
     assert job.finish() == "COMPLETED", job.text()
     lines = job.text().splitlines()
     assert [line.split()[0] for line in lines] == ["MPI", "hosts", "network", "memory", "etcd", "checkpoints"], lines
-    assert "survived a kill in place" in lines[0] and "n1, n2, n3, with 6 slots, from Slurm" in lines[1]
+    assert "survived a killed rank in place" in lines[0] and "n1, n2, n3, with 6 slots, from Slurm" in lines[1]
     assert "TCP over" in lines[2] and "from n1 to n3" in lines[2] and "3 of 3 hosts see it" in lines[5]
     assert_nothing_left(lab, lab.names)
 
@@ -51,12 +51,12 @@ def test_what_is_wrong_with_some_hosts_is_named(lab, submit):
         assert job.finish() == "FAILED", job.text()
     found = problems(job.text())
     for said in [
-        "network warning: messages take TCP, although there is Omni-Path (hfi1_0)",
+        "network warning: messages are sent over TCP, although Omni-Path (hfi1_0) is available",
         "memory warning: n2: only ",
         "memory warning: n3: systemd empties /dev/shm",
         "a rank may open only 900 files",
-        "memory warning: n1: a rank may lock too little memory",
-        "checkpoints error: n2, n3: what the first host writes is not there",
+        "memory warning: n1: the limit on locked memory is too low",
+        "checkpoints error: n2, n3: files written by the first host are not visible there",
         "checkpoints warning: it is in memory",
     ]:
         assert said in found
@@ -66,7 +66,7 @@ def test_a_silent_host_a_directory_on_disk_no_checkpoints_and_a_job_that_fails_a
     ssh = ["--host", "n1,n2", "--prtemca", "plm_ssh_agent", lab.serve_ssh()]
     status, found = alone(lab, *ssh, TASKGRAPH_DIRECTORY=str(lab.directory), TASKGRAPH_ETCD="127.0.0.1:9")
     assert status == 1
-    for said in ["hosts warning: n2: no answer", "is not in memory", "cost a job all its work", "has not survived"]:
+    for said in ["hosts warning: n2: no answer", "is not in memory", "lose all its work", "did not survive"]:
         assert said in found
 
 
@@ -75,5 +75,5 @@ def test_a_missing_etcd_a_launcher_that_fails_and_a_place_that_cannot_be_written
     words = ["--checkpoint", "/proc/kept", "--no-such-option"]
     status, found = alone(lab, *words, before=f"mount --bind /dev/null {etcd}")
     assert status == 1
-    for said in ["MPI error: no job starts", "etcd error: etcd is not installed", "it cannot be written"]:
+    for said in ["MPI error: cannot start a job", "etcd error: etcd is not installed", "it cannot be written"]:
         assert said in found

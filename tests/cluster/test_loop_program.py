@@ -28,7 +28,7 @@ def expected() -> set[str]:
         (lambda lab, job: kill(lab, "n2", ranks(lab, "n2", PROGRAM)[0]), "1 failure survived"),
         (lambda lab, job: lab.power_off("n2"), "on host n2"),
         (lambda lab, job: lab.power_off("n2", silently=False), "2 of 3 hosts answer"),
-        (lambda lab, job: lab.run(HEAD, "scancel", "--signal=USR1", "--batch", job.number), "Slurm queues job"),
+        (lambda lab, job: lab.run(HEAD, "scancel", "--signal=USR1", "--batch", job.number), "requeuing Slurm job"),
     ],
     ids=["a rank dies", "a host falls silent", "the connections of a host close", "it is queued again"],
 )

@@ -87,7 +87,7 @@ def test_an_array_that_may_change_is_refused_once_it_has(group, tmp_path):
     source = BODY.format("if 'CHANGES' in os.environ: u += 1") + CALLS["tg.run"]
     done = group.run(write(tmp_path, source), TOO_LITTLE)
     assert done.status == 0, done
-    assert "the job will end if its loop changes all its large arrays" in done.stderr
+    assert "the job will fail if its loop changes all its large arrays" in done.stderr
     refused = group.run(write(tmp_path, source), TOO_LITTLE, env={"CHANGES": ""})
     assert refused.status == 1, refused
     assert refused.stdout.count("a step") <= 4

@@ -33,6 +33,6 @@ def test_with_a_fast_network_a_job_goes_without_ulfm_and_mpirun_with_it_warns(la
         assert job.finish() == "COMPLETED" and job.results() == undisturbed(), job.text()
         plain = submit([*MPIRUN, "--with-ft", "ulfm", sys.executable, str(RING), "3", "3", "0"], "--nodes=3")
         assert plain.finish() == "COMPLETED", plain.text()
-    assert "relaunched: with --ulfm messages would take TCP in place of Omni-Path (hfi1_0)" in job.text()
+    assert "relaunched: with --ulfm messages would use TCP instead of Omni-Path (hfi1_0)" in job.text()
     assert job.resumed()[0] >= 59
     assert plain.text().count("with --with-ft ulfm messages take TCP in place of Omni-Path") == 1

@@ -57,7 +57,7 @@ def test_a_spare_host_takes_over_from_one_that_falls_silent(lab, with_spare, eno
     wait_until_on(lab, job.text, "n1 n3")
     enough.touch()
     assert job.finish() == "COMPLETED", job.text()
-    assert "the job takes in n3" in job.text() and "1 failure survived" in job.text(), job.text()
+    assert "the job expands to n3" in job.text() and "1 failure survived" in job.text(), job.text()
     assert_same_bits(job.text(), kind, 2)
     assert_nothing_left(lab, ["n1", "n3"])
 
@@ -72,7 +72,7 @@ def test_a_host_whose_ranks_die_again_and_again_is_left_out(lab, with_spare, eno
         job.wait_for_line(f"^step {max(job.epochs()) + 60}$")
     enough.touch()
     assert job.finish() == "COMPLETED", job.text()
-    assert "ranks keep dying on n2, so it is left out" in job.text(), job.text()
+    assert "ranks keep dying on n2, so it is excluded" in job.text(), job.text()
     assert "3 failures survived" in job.text(), job.text()
     assert_same_bits(job.text(), kind, 2)
     assert_nothing_left(lab, lab.names)

@@ -23,7 +23,7 @@ def expected():
     ("event", "said"),
     [
         (lambda lab, job: lab.power_off("n2"), "the program needs all its 3 ranks"),
-        (lambda lab, job: lab.run(HEAD, "scancel", "--signal=USR1", "--batch", job.number), "Slurm queues job"),
+        (lambda lab, job: lab.run(HEAD, "scancel", "--signal=USR1", "--batch", job.number), "requeuing Slurm job"),
     ],
     ids=["a host falls silent", "it is queued again"],
 )

@@ -76,7 +76,9 @@ class Job:
                 self._read += 1
                 if found := re.search(pattern, self.lines[self._read - 1]):
                     return found
-                assert "and the Job with it" not in self.lines[self._read - 1], f"the Job has failed before {pattern!r}"
+                assert "so the Kubernetes Job fails too" not in self.lines[self._read - 1], (
+                    f"the Job has failed before {pattern!r}"
+                )
             return None
 
         return self.until(repr(pattern), look)

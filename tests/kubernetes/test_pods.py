@@ -42,7 +42,7 @@ def test_without_a_volume_a_job_survives_the_loss_of_any_pod_and_grows_back(appl
     job.computes(on=3)
 
     job.delete(0)
-    job.says("takes over the run")
+    job.says("is taking over the run")
     assert job.computes(on=3) > 0
 
     job.kill(2)
@@ -62,7 +62,7 @@ def test_a_job_that_is_suspended_writes_a_checkpoint_and_goes_on_from_it(apply, 
     assert "1.0G" in job.run_in(1, "df", "-h", "/dev/shm")
 
     job.patch(suspend=True)
-    job.says("the job is stopped, with a checkpoint")
+    job.says("the job has stopped with a checkpoint")
     job.until("the end of all pods", lambda: not job.pods())
     job.patch(suspend=False)
 
@@ -84,9 +84,9 @@ def test_pods_that_are_deleted_together_leave_one_by_one_and_added_ones_are_used
     job.computes(on=3)
 
     job.delete(0, 1)  # task 0 has both of its copies in these
-    job.says("pod 1 leaves")
+    job.says("pod 1 is leaving")
     job.says("launching it again")
-    job.says("pod 0 leaves")
+    job.says("pod 0 is leaving")
     job.patch(parallelism=4, completions=4)
     assert job.computes(on=4) > 0
 
@@ -97,7 +97,7 @@ def test_a_pod_with_the_only_copy_of_a_state_leaves_after_a_checkpoint(apply, un
     job = apply("--name", "only-copy", "--backups", 0, "--volume", "shared", "--grace", "20s", "loop.py")
     job.computes(on=2)
     job.delete(1)
-    job.says("the job is stopped, with a checkpoint")
+    job.says("the job has stopped with a checkpoint")
     assert job.computes(on=2) > 0
     assert job.finish() == undisturbed("loop.py", 3)
 
@@ -109,13 +109,13 @@ def test_pods_that_fall_silent_are_survived_and_pod_0_for_longer_than_keepers_wo
     job.computes(on=3)
 
     job.cut_off(1)
-    job.says("1: taskgraph: pod 0 does not answer")
+    job.says("1: taskgraph: pod 0 is not responding")
     job.says(": made step")
     job.kill(1)
     job.computes(on=3)
 
     job.cut_off(0)
-    job.says("pod 0 does not answer")
+    job.says("pod 0 is not responding")
     time.sleep(HOLD_S + 10)
     job.kill(0)
     assert job.computes(on=3) > 0
@@ -126,7 +126,7 @@ def test_backups_are_on_another_node(apply, undisturbed):
     job = apply("--pods", 4, "two_nodes.py")
     job.computes(on=4)
     job.kill(0, 1)
-    job.says("takes over the run")
+    job.says("is taking over the run")
     assert job.computes(on=4) > 0
     assert job.finish() == undisturbed("loop.py", 3)
 

@@ -77,7 +77,7 @@ def test_the_launcher_is_told_the_ranks_of_each_host(words, hosts, ranks):
 @pytest.mark.parametrize("spares", ["2", "x", HERE])
 def test_spare_hosts_that_the_job_does_not_have_are_refused(spares):
     done = CliRunner().invoke(main, ["run", "--dry-run", "--host", f"{HERE},b", "--spare-hosts", spares, "d.py"])
-    assert done.exit_code and f"--spare-hosts {spares} does not fit the hosts of the job, {HERE}, b" in done.output
+    assert done.exit_code and f"--spare-hosts {spares} does not match the job's hosts ({HERE}, b" in done.output
 
 
 def test_a_list_with_only_this_machine_needs_no_tcp():

@@ -68,7 +68,9 @@ def test_the_launcher_is_that_of_the_mpi_compiled_for_though_others_come_first(t
 @pytest.mark.usefixtures("no_launcher_here")
 def test_where_there_is_none_the_message_names_what_there_is(tmp_path):
     path = installed(tmp_path / "open4", "open4")
-    with pytest.raises(UsageError, match=r"no mpirun of Open MPI 5\.0\.11.*found: .*open4/mpirun \(Open MPI 4\.1\.4\)"):
+    with pytest.raises(
+        UsageError, match=r"cannot find the mpirun of Open MPI 5\.0\.11.*found: .*open4/mpirun \(Open MPI 4\.1\.4\)"
+    ):
         find_launcher(Mpi("Open MPI", "5.0.11"), {"PATH": f"{path.parent}{os.pathsep}{os.defpath}"})
 
 
@@ -202,7 +204,7 @@ def test_options_of_the_launcher_are_passed_on_and_those_of_the_driver_left_alon
 def test_without_a_driver_the_message_says_what_to_write():
     done = CliRunner().invoke(main, ["run", "-n", "3"])
     assert done.exit_code != 0
-    assert "name a Python file" in done.output
+    assert "specify a Python file" in done.output
 
 
 def test_the_command_tells_its_version():

@@ -28,7 +28,7 @@ def test_a_misled_rank_is_launched_again_without_them(tmp_path):
 def test_a_failure_before_the_import_of_taskgraph_gets_a_remedy_that_works(tmp_path, monkeypatch):
     (script := tmp_path / "script.py").write_text(MISLED + IMPORT + LOOP)
     done = run(script, ranks=1)
-    assert done.status == 1 and "TG_LONE_RANK=1 hides it" in done.stderr, done
+    assert done.status == 1 and "TG_LONE_RANK=1 to hide it" in done.stderr, done
     monkeypatch.setenv("TG_LONE_RANK", "1")
     done = run(script, ranks=1, faults="kill rank=0 step=3")
     assert (done.status, done.stdout, "fault injected" in done.stderr) == (0, "10\n", True), done

@@ -98,7 +98,7 @@ def test_a_record_without_anything_says_what_is_missing():
 def test_the_top_has_the_error_of_the_job_and_that_of_its_checkpoints():
     record = replace(simulated_record(1, seconds=1), history=(), state="failed", ending="Traceback\n  KeyError: 'x'")
     page = Page(replace(record, checkpoint_failure=Event(kind="checkpoint", at=0, step=3, text="the disk is full")))
-    assert "KeyError: 'x'" in page["header"] and "checkpoint has failed: the disk is full" in page["header"]
+    assert "KeyError: 'x'" in page["header"] and "checkpoint failed: the disk is full" in page["header"]
 
 
 def test_few_samples_are_not_taken_for_equal_ranks():

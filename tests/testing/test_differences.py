@@ -106,11 +106,11 @@ def test_what_lay_there_before_is_put_back(tmp_path, monkeypatch):
 
 
 def test_the_directory_of_the_driver_is_no_output():
-    with pytest.raises(UsageError, match="is where the driver runs"):
+    with pytest.raises(UsageError, match="is the driver's working directory"):
         Outputs(["."])
 
 
 @pytest.mark.parametrize(("factor", "is_rounding"), [(1 + 1e-14, True), (1 + 1e-9, False)])
 def test_a_tiny_difference_of_arrays_is_called_rounding(factor, is_rounding):
     said = in_values([("u", np.ones(500))], [("u", np.full(500, factor))])
-    assert said.endswith("its samples differ by 1e-14 of their size, as by rounding") == is_rounding
+    assert said.endswith("its samples differ by 1e-14 of their size, which suggests rounding") == is_rounding

@@ -71,12 +71,12 @@ def start_daemon(launcher: Path, arguments: Sequence[str], environ: Mapping[str,
     try:
         daemon = subprocess.Popen([program, *arguments], stdin=subprocess.DEVNULL, env=environ)
     except OSError as error:
-        raise UsageError(f"{program} does not start: {error}") from error
+        raise UsageError(f"{program} failed to start: {error}") from error
     reaper = threading.Thread(target=daemon.wait, name="taskgraph-daemon", daemon=True)
     reaper.start()
     reaper.join(_START_S)
     if daemon.returncode:
-        raise UsageError(f"{program} has ended with status {daemon.returncode}")
+        raise UsageError(f"{program} exited with status {daemon.returncode}")
 
 
 def daemons() -> list[Process]:

@@ -66,7 +66,10 @@ class Identity:
             )
         address, job = environ["TG_POD_ADDRESS"], environ["TG_POD_JOB"]
         if ":" in address:
-            raise UsageError(f"this pod has the address {address}: Open MPI needs a cluster whose pods have IPv4 first")
+            raise UsageError(
+                f"this pod has the address {address}: Open MPI needs a cluster whose pods have IPv4 as their primary "
+                "address"
+            )
         return cls(
             service=job,
             first=f"{job}-0.{job}",

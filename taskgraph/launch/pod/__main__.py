@@ -30,7 +30,7 @@ def main(port: str, secret: str, uid: str, address: str, *command: str) -> int:
     except OSError as error:
         problem = str(error)
     if problem:
-        say(f"the pod at {address} has started no daemon: {problem}")
+        say(f"the pod at {address} could not start its daemon: {problem}")
     return 255 if problem else 0
 
 

@@ -111,7 +111,7 @@ class Agent:
         try:
             link = Link.accept(plain, self.identity.secret)
         except OSError as error:
-            log.info("a connection is refused: %s", error)
+            log.info("a connection was refused: %s", error)
             return
         finally:
             self._strangers.release()

@@ -67,11 +67,11 @@ class Leader:
             watcher.join()
         if status == STOPPED_EARLY or (self._is_stopping and status == 128 + signal.SIGTERM):
             if status == STOPPED_EARLY:
-                self._say("the job is stopped, with a checkpoint: the next pods resume from there")
+                self._say("the job has stopped with a checkpoint: the next pods will resume from it")
             self._leave()
         self._agent.report(run=replace(self._agent.me.run or PodRun(supervisor_id=""), status=status))
         if status:
-            self._say(f"the program has failed with status {status}, and the Job with it")
+            self._say(f"the program failed with status {status}, so the Kubernetes Job fails too")
             time.sleep(2 * REPORT_S)  # the others stay until Kubernetes ends them: else it might delete this log
             return FAILED
         if len(self._agent.pods()) > 1:
@@ -111,7 +111,9 @@ class Leader:
 
     def _first_attempt(self, run: PodRun | None, pods: list[Pod]) -> Attempt:
         if run is not None:
-            self._say("this pod 0 takes over the run" + ("" if run.job is not None else ", and restarts the program"))
+            self._say(
+                "a new pod 0 is taking over the run" + ("" if run.job is not None else ", and restarting the program")
+            )
             return take_over(run)
         if may_have_begun(pods, self._plan.pods):
             self._say("all pods are new, so the run can resume only from a checkpoint")
@@ -149,14 +151,14 @@ class Leader:
     def _heed(self, verdict: Pod | PodStop | None) -> None:
         me = self._agent.me
         if self._notice.is_due:
-            self._say("pod 0 has to end now")
+            self._say("pod 0 must terminate now")
             self._leave()
         if self._is_stopping or verdict is None:
             return
         if isinstance(verdict, PodStop):
             self._stop(verdict)
         elif verdict.address not in me.dismissed:
-            self._say(f"pod {verdict.index} leaves, and the others have its state")
+            self._say(f"pod {verdict.index} is leaving; the other pods have its state")
             if verdict.index == 0:
                 os._exit(REPLACE)  # an orderly end of the supervisor would end the run
             self._agent.report(dismissed=(verdict.address,))
@@ -169,12 +171,15 @@ class Leader:
                 self._leave()
             if why is PodStop.ALL_LEAVE:
                 self._say(
-                    "all pods end, and the job has no checkpoints: its state is lost. Use --volume or --checkpoint"
+                    "all pods are terminating, and the job has no checkpoints: its state is lost. Use --volume or "
+                    "--checkpoint"
                 )
                 self._leave()
         elif self._supervisor is not None and running is not None and running.computes:
             self._say(
-                "all pods end" if why is PodStop.ALL_LEAVE else "a pod ends, and no other pod has a copy of its state"
+                "all pods are terminating"
+                if why is PodStop.ALL_LEAVE
+                else "a pod is terminating, and no other pod has a copy of its state"
             )
             self._is_stopping = True
             self._supervisor.receive(signal.SIGTERM)

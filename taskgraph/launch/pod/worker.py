@@ -21,7 +21,7 @@ would take that for the end of the job and remove the snapshots."""
 def work(agent: Agent, notice: PodNotice, say: Callable[[str], None]) -> int:
     """Serve pod 0, and those that replace it. Return the exit status of the pod."""
     followed, heard_at = "", time.monotonic()
-    say(f"pod {agent.me.index} waits for pod 0, whose log has the output of all ranks")
+    say(f"pod {agent.me.index} is waiting for pod 0, whose log has the output of all ranks")
     while True:
         first = next((pod for pod in agent.pods() if pod.index == 0), None)
         run = agent.me.run if first is None or first.run is None else first.run
@@ -35,7 +35,7 @@ def work(agent: Agent, notice: PodNotice, say: Callable[[str], None]) -> int:
                 say(f"pod 0 is at {first.address}")
             followed, heard_at = first.address, time.monotonic()
         elif followed and time.monotonic() - heard_at > _ALONE_S:
-            say("pod 0 does not answer: this pod keeps its snapshots for the next one")
+            say("pod 0 is not responding: this pod keeps its snapshots for its replacement")
             followed = ""
             for daemon in daemons():
                 kill(daemon)

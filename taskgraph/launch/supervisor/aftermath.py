@@ -54,7 +54,7 @@ class Aftermath:
         try:
             return first_failure(collect_failures(self._launch, running.plan, attempt))
         except TaskgraphError as error:
-            self._say(f"it is not known on which host the launch has failed: {error}")
+            self._say(f"cannot tell on which host the launch failed: {error}")
             return None
 
     def suspect_variables(self, running: Running, ended: EndedAttempt) -> None:
@@ -93,10 +93,13 @@ class Aftermath:
         if room >= ranks:
             return None
         if room < launch.min_ranks:
-            self._say(f"the remaining hosts have devices for {room} of the {launch.min_ranks} ranks of --min-ranks")
+            self._say(
+                f"the remaining hosts have devices for only {room} of the {launch.min_ranks} ranks required by "
+                "--min-ranks"
+            )
             return None
         if last.attempt.next().has_state and self.save(last) is None:
-            self._say("--min-ranks needs a checkpoint to resume from, and there is none: give the job --checkpoint")
+            self._say("--min-ranks needs a checkpoint to resume from, but there is none: pass --checkpoint")
             return None
         return room
 
@@ -105,11 +108,11 @@ class Aftermath:
         if is_this_machine(host):
             return "'taskgraph run' itself is on that host"
         if sum(room.values()) - room.get(host, 0) < last.plan.ranks:
-            return "the job has no spare host: give it one by --spare-hosts"
+            return "the job has no spare host: reserve one with --spare-hosts"
         pulse = last.attempt.latest_job().last_pulse()
         if not last.attempt.next().has_state or (pulse is not None and pulse.has_copies) or self.save(last):
             return ""
-        return "only that host has its snapshots: give the job backups=1 or checkpoint="
+        return "only that host has its snapshots: set backups=1 or checkpoint="
 
     def save(self, last: Running) -> Epoch | None:
         """Write the snapshots that the hosts hold as a checkpoint. Return its boundary; None if there is none."""
@@ -120,9 +123,9 @@ class Aftermath:
             try:
                 self._saved[attempt.number] = rescue_snapshots(self._launch, last.plan, attempt)
             except TaskgraphError as error:
-                self._say(f"the last snapshots are not saved: {error}")
+                self._say(f"the last snapshots could not be saved: {error}")
             if self._saved[attempt.number]:
-                self._say("the work so far is saved: the next run of this name resumes from its checkpoint")
+                self._say("the work so far is saved: run the same command to resume from the checkpoint")
         return self._saved.get(attempt.number)
 
     def status_after_fault(self, attempts: Sequence[EndedAttempt], saved: Epoch | None) -> int:
@@ -132,12 +135,15 @@ class Aftermath:
         try:
             runs = _count_run(self._place, self._launch, has_progressed(attempts, saved))
         except Exception as error:  # each filesystem has its own
-            self._say(f"the job does not ask for another run, since it cannot count them at its checkpoints: {error}")
+            self._say(
+                "not requesting a requeue, because the number of runs cannot be recorded at the checkpoint location: "
+                f"{error}"
+            )
             return 1
         if runs >= RUNS:
-            self._say(f"{runs} runs in a row have ended with a fault of hardware and made no progress")
+            self._say(f"{runs} runs in a row ended with a hardware fault and made no progress")
             return 1
-        self._say(f"this is a fault of hardware, so the job asks for another run, by status {STOPPED_EARLY}")
+        self._say(f"this is a hardware fault; exiting with status {STOPPED_EARLY} so that the job can be requeued")
         return STOPPED_EARLY
 
 

@@ -79,9 +79,9 @@ def _send(errand: str, launch: Launch, plan: Plan, attempt: SupervisedAttempt) -
     except subprocess.TimeoutExpired:
         launcher.kill()
         launcher.wait(_END_S)
-        raise TaskgraphError(f"the hosts have not answered within {limit_s:.0f} s") from None
+        raise TaskgraphError(f"the hosts did not respond within {limit_s:.0f} s") from None
     if _ANSWER not in output:
-        raise TaskgraphError(f"the launcher has ended with status {launcher.returncode}")
+        raise TaskgraphError(f"the launcher exited with status {launcher.returncode}")
     result, problem = json.loads(output.partition(_ANSWER)[2].partition("\n")[0])
     if problem:
         raise TaskgraphError(problem)

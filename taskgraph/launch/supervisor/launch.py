@@ -176,8 +176,8 @@ class Launch:
             text, is_possible = ",".join(self.spares), len(set(self.spares)) == len(spares) < len(hosts)
         if not is_possible:
             raise UsageError(
-                f"--spare-hosts {text} does not fit the hosts of the job, {', '.join(hosts)}: spare hosts are some of "
-                "these, but not this machine. List them in --hostfile or --host, or ask Slurm for more hosts"
+                f"--spare-hosts {text} does not match the job's hosts ({', '.join(hosts)}): spare hosts must be among "
+                "them, and cannot include this machine. List them in --hostfile or --host, or ask Slurm for more hosts"
             )
         return spares
 
@@ -310,11 +310,11 @@ class Launch:
             return ""
         if (setting := forced_transport(self.options, self.environ)) is not None:
             if self.ulfm:
-                raise UsageError(f"--ulfm does not work with {setting}: leave out one of them")
+                raise UsageError(f"--ulfm does not work with {setting}: remove one of them")
             return f"ULFM does not work with {setting}"
         if self.ulfm is None and len(self.first.slots) > 1 and "--with-ft" not in self.options:
             device = lost_to_ulfm(fast_devices(), self.launcher.path, needs_threads=shows_run(self.program))
-            return "" if device is None else f"with --ulfm messages would take TCP in place of {device}"
+            return "" if device is None else f"with --ulfm messages would use TCP instead of {device}"
         return ""
 
     @property
@@ -369,7 +369,7 @@ class Launch:
         program = errand or program
         if self.uses_srun:
             if allocation is None:
-                raise UsageError("--launcher srun works only in a Slurm job: start it by sbatch or salloc")
+                raise UsageError("--launcher srun works only in a Slurm job: start it with sbatch or salloc")
             options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
             srun, cpus_per_rank = slurm.find_srun(self.environ), self._cpus_per_rank(allocation, plan)
             line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)

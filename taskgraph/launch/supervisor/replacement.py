@@ -74,7 +74,7 @@ class Replacement:
         if self.successor is not None and not self.successor.attempt.is_ready:
             self._watch_start(self.successor, launch_s)
         elif self.successor is not None and (differing := _differences(self._running, self.successor)):
-            self._say(f"the new ranks have defined another job: {differing}. The job continues on its old ranks")
+            self._say(f"the new ranks defined a different job: {differing}. The job continues on its old ranks")
             self.cancel()
             self._try_at = math.inf
         elif self.plan is not None:
@@ -96,7 +96,7 @@ class Replacement:
         gained_s = gain_s(pulse, load_of(plan, pulse), trusts_model=not running.command.is_crowded)
         starts = f"starting {plan.ranks} new ranks"
         if gained_s > launch_s:
-            starts += f", which saves about {_rough(gained_s)} of the time that remains"
+            starts += f", which saves about {_rough(gained_s)} of the remaining time"
         elif (
             not self._takes_all or plan.capacity <= min(pulse.ranks, running.plan.capacity) or _ends_in(pulse, launch_s)
         ):
@@ -142,13 +142,15 @@ class Replacement:
         self._short_since = min(self._short_since, now) if has_lost_rank(successor.launcher.pid) else math.inf
         how = ""
         if status is not None:
-            how = f"have ended with status {status}"
+            how = f"exited with status {status}"
         elif now - self._short_since > _FORK_S:
-            how = "have lost one of them"
+            how = "lost a process while starting"
         elif now - successor.started_at > limit_s:
-            how = f"have not started within {limit_s:.0f} s"
+            how = f"did not start within {limit_s:.0f} s"
         if how:
-            self._say(f"the new ranks {how}; the job continues as it is, and tries again in {_rough(self._retry_s)}")
+            self._say(
+                f"the new ranks {how}; the job continues unchanged, and will try again in {_rough(self._retry_s)}"
+            )
             self.cancel()
             self._try_at, self._retry_s = time.monotonic() + self._retry_s, 2 * self._retry_s
 

@@ -74,7 +74,7 @@ class StopRequest:
         if not spec.writes_checkpoints:
             self.is_refused = True
             return False
-        why = f"'taskgraph run' got {signal.Signals(number).name}"
+        why = f"'taskgraph run' received {signal.Signals(number).name}"
         wait_s = wait_after(number, slurm.seconds_left(os.environ))
         self._sent = send(attempt, etcd_keys.request_stop(StopRequested(spec.ranks[0], why, wait_s=wait_s)))
         return True

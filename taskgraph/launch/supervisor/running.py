@@ -94,7 +94,7 @@ class Running:
         if is_deserted and (job.has_begun or (self.command.keeps_children and has_outlived_children(pid))):
             return "no rank is left on this machine"
         if job.is_starting and not any(_directories(job)) and has_lost_rank(pid):
-            return "a rank has ended before it reached the start of the job"
+            return "a rank exited before it reached the start of the job"
         return None
 
     def outcome(self, status: int, interrupted: int) -> EndedAttempt:

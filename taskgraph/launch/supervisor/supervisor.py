@@ -121,9 +121,7 @@ class Supervisor:
                     fewer = self._running and self._aftermath.fewer_ranks(self._running, attempt.first_ranks)
                     if not fewer:
                         return self._give_up(GiveUp(1, str(error)), is_of_hardware=True)
-                    self._say(
-                        f"{error}. As --min-ranks allows, it continues with {fewer} of its {attempt.first_ranks} ranks"
-                    )
+                    self._say(f"{error}. Continuing with {fewer} of {attempt.first_ranks} ranks, as --min-ranks allows")
                     attempt = replace(attempt, first_ranks=fewer)
                     continue
                 if isinstance(outcome, Done):
@@ -186,7 +184,7 @@ class Supervisor:
         plan = (replacement and replacement.plan) or self._plan(attempt)
         if plan.crowding > 1 and attempt.number:
             self._say(
-                f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs, and are slower"
+                f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs and run more slowly"
             )
         needs = OF_STEPS if attempt.has_state else OF_RUN
         command = self._launch.command(plan, is_again=attempt.number > 0, needs=needs)
@@ -235,10 +233,10 @@ class Supervisor:
             if now - searched_at >= _SEARCH_S:
                 searched_at, why = now, running.why_hung()
                 if not attempt.has_begun and self._has_lost_host(running):
-                    why = "a host is gone while the job starts"
+                    why = "a host was lost while the job was starting"
                 hung_at = math.inf if why is None else min(hung_at, now)
                 if now - hung_at > _HUNG_S:
-                    self._say(f"{why}, but the launcher does not end: ending it")
+                    self._say(f"{why}, but the launcher has not exited: terminating it")
                     killed_rank = bool(killed_ranks(shared_memory(), launcher.pid))  # not those that are killed now
                     return replace(running.outcome(running.end(), self._wish.end), hung=True, killed_rank=killed_rank)
 
@@ -330,11 +328,13 @@ class Supervisor:
         stopping = bool(wish.stop) and self._stop_request.pass_on(attempt, wish.stop)
         if self._stop_request.is_refused and not was_refused and not wish.end:
             self._say(
-                "--stop-after and SIGUSR1 cannot stop a job without checkpoints, so it continues: give --checkpoint"
+                "--stop-after and SIGUSR1 cannot stop a job without checkpoints, so it continues: pass --checkpoint"
             )
         if wish.stop and not (wish.end or self._has_said_early or attempt.latest_job().outcome(0).reached):
             self._has_said_early = True
-            self._say("the program has not reached a tg.steps loop or a job yet, so it runs on until it can be saved")
+            self._say(
+                "the program has not reached a tg.steps loop or a job yet, so it keeps running until it can be saved"
+            )
         if wish.ends(stopping=stopping) and self._ended_at is None:
             self._end_launcher()
 
