@@ -29,7 +29,7 @@ def main(comm, steps):
     return u[-1]
 """
 CALLS = {"tg.steps": "main(comm, tg.steps)", "tg.run": "tg.run(main, (None,), tasks=2, name='large')"}
-REFUSAL = r"has 300 MiB\. This host needs .* of the job's memory are left: ask for more \(sbatch --mem"
+REFUSAL = r"takes 300 MiB\. This host needs .* of the job's memory are left: ask for more \(sbatch --mem"
 
 
 class Group:

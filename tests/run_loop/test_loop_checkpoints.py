@@ -137,7 +137,11 @@ with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualn
         (stops_at_10, 50, sum(range(50))),
         (stops_at_10, 1, r"has 1 steps, but in the checkpoint it had 30 and was at step \d+"),
         (with_another_loop, 30, "the program is at loop 1 of 2 in .*, but the checkpoint was written at loop 1 of 1"),
-        (with_another_variable, 30, "x is .* gone .* while total would start .* from scratch with resume='never'"),
+        (
+            with_another_variable,
+            30,
+            "x is .* no longer exists .* while total would start .* from scratch with resume='never'",
+        ),
     ],
 )
 def test_a_changed_program_goes_on_from_a_checkpoint_or_is_refused(tmp_path, program, number, found):

@@ -85,7 +85,7 @@ def test_a_state_that_does_not_fit_is_refused_before_the_first_step(tmp_path):
     done = run(write(tmp_path, source))
     assert (done.status, done.stdout) == (1, ""), done
     assert re.search(
-        rf"has {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for .*shm-size", done.stderr
+        rf"takes {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for .*shm-size", done.stderr
     )
 
 
@@ -102,7 +102,9 @@ def test_tg_run_refuses_arrays_that_each_step_writes_to_before_the_first_step(tm
     """
     done = run(write(tmp_path, source), ranks=1)
     assert (done.status, done.stdout) == (1, ""), done
-    assert re.search(rf"has {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for ", done.stderr), done
+    assert re.search(rf"takes {size(pieces * 256 << 20)}.* for 2 snapshots .* /dev/shm has room for ", done.stderr), (
+        done
+    )
 
 
 @pytest.mark.parametrize(

@@ -271,7 +271,7 @@ def test_channels_of_a_graph_that_is_gone_refuse_work(call):
         else:
             ctx.compose(lambda ins, outs: old[call]())
 
-    with pytest.raises(tg.UsageError, match=f"{call} on channel 0 -> 0 'x', which no processor of epoch 1 has"):
+    with pytest.raises(tg.UsageError, match=f"{call} on channel 0 -> 0 'x', which no processor of epoch 1 uses"):
         run(compose, epochs=2)
 
 
