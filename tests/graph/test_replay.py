@@ -128,6 +128,13 @@ def test_the_first_channel_that_differs_is_named_with_the_libraries_that_differ(
     assert f"numpy has version 1.0 in the job, but {np.__version__} here" in report
 
 
+def test_a_replay_that_succeeds_after_a_fix_lists_no_causes(path):
+    replay = TaskReplay.read(path)
+    replay.index.epochs[-1].error = "ValueError: a bug"
+    report = play(Ring, replay)
+    assert "did not raise the error" in report and "possible causes" not in report
+
+
 def test_a_difference_within_a_protected_object_is_named(tmp_path):
     class Counter(Ring):
         def init(self, framework):

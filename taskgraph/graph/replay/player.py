@@ -108,7 +108,7 @@ class Player:
             yield "the real run raised the same error"
         if self._missing and not real.is_complete:
             yield f"the replay reached the end of the recording, before channel {self._missing}"
-        if self.difference is not None or real.error != replayed.error:
+        if self.difference is not None or (replayed.error and real.error != replayed.error):
             here = Numerics(thread_limit.count or 1, loaded_libraries())
             found = differences({"in the job": self._replay.index.numerics, "here": here}, thread_setting="threads")
             causes = "; ".join([*found, "different arguments or files, or unprotected state"])
