@@ -3,6 +3,9 @@
 A message is one write, and begins on a line of its own, although a progress bar leaves its line open. That bar may be
 of another process. So on a terminal the line is erased, as ``tqdm.write`` does, and the bar draws itself again below. A
 file shows by its last byte whether its line is open. A pipe shows nothing, and there ``taskgraph run`` mends the lines.
+
+`say` is for reports: progress, recoveries, and how a job ends. A warning goes through `logging` instead, and arrives
+here only if the program has no handler of its own (`taskgraph.system.warning_handler`).
 """
 
 from __future__ import annotations

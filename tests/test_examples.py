@@ -35,7 +35,7 @@ def in_one_process(script: Path, *arguments: object) -> str:
     command = [sys.executable, script, *arguments]
     done = subprocess.run(list(map(str, command)), env=environ, capture_output=True, text=True, timeout=240)
     # This advice depends on the machine's load.
-    errors = re.sub(r"\d+ % of the time is spent swapping .*\n", "", done.stderr)
+    errors = re.sub(r"taskgraph: \d+ % of the time is spent swapping .*\n", "", done.stderr)
     assert (done.returncode, errors) == (0, "")
     return done.stdout
 

@@ -21,6 +21,7 @@ from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
+from taskgraph.system.warning_handler import name_warnings
 
 
 class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
@@ -106,6 +107,7 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     TaskgraphError
         There is no complete checkpoint, one has an unknown format, or the store has failed for a minute.
     """
+    name_warnings()
     where = os.fspath(url)
     jobs = [job] if job is not None else jobs_at(where)
     if len(jobs) > 1:

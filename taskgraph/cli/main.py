@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from taskgraph.garbage import while_importing
-from taskgraph.watch.console.log import name_warnings
+from taskgraph.system.warning_handler import name_warnings
 
 _MODULES = {
     "chaos": "taskgraph.cli.chaos",

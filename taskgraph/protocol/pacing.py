@@ -23,6 +23,10 @@ WORK_PER_COST_OF_CALLS = 50
 """However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
 
 
+class LimitMissed(str):
+    """The news that ``max_lost_s`` cannot be met. Unlike other news of the pace, it is a warning."""
+
+
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
     """Return True if a rank with so many tasks, which protect so many bytes each, can save them in each epoch."""
     return tasks <= SMALL_TASKS and all(total <= SMALL_BYTES for total in accumulate(sizes))
@@ -123,7 +127,7 @@ class LossLimit:
         period_s = period_s if period_s > self.period_s else self.due_s + self._lates_s[-1]
         cost = f"a snapshot takes {cost_s:.2g} s, at most {cost_s / period_s:.1%} of the time".replace("%", " %")
         if period_s > self.period_s:
-            return (
+            return LimitMissed(
                 f"max_lost_s={self._limit_s:g} cannot be met: a failure may cost {period_s * self._intervals:.2g} s, "
                 f"since snapshots are taken only between {self._unit}; {cost}"
             )

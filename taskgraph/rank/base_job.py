@@ -27,8 +27,8 @@ from taskgraph.system.launcher import Launched, detect, launchers, rank_in, warn
 from taskgraph.system.memory import available_memory
 from taskgraph.system.mpi_finalize import finalize_postponed
 from taskgraph.system.processes import Process
+from taskgraph.system.warning_handler import name_warnings
 from taskgraph.tasks.task import Task
-from taskgraph.watch.console.log import name_warnings
 from taskgraph.watch.console.reporter import Reporter
 
 _MANY_TASKS = 100_000

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from taskgraph.ids import Epoch, Rank, TaskId
-from taskgraph.notices import say
 from taskgraph.protocol.ending import Ending
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.exit import exit_forked_child
@@ -51,6 +50,6 @@ class Triage:
             log.info("the launcher is gone, so this error is ignored: %s", ending.describe())
             return None
         if ending.is_of_device and self.can_be_replaced():
-            say(f"the device of rank {self.rank} failed with {ending.message}; the rank is exiting")
+            log.warning("the device of rank %d failed with %s; the rank is exiting", self.rank, ending.message)
             os.kill(self.pid, signal.SIGKILL)  # its library may hang in any cleanup
         return ending

@@ -44,6 +44,7 @@ from taskgraph.state.patches import When
 from taskgraph.system.launcher import Launched, detect
 from taskgraph.system.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.system.warning_handler import name_warnings
 from taskgraph.tasks.task_messenger import MOST_TASKS
 from taskgraph.watch.console.reporter import Reporter
 
@@ -211,6 +212,7 @@ def run(
 
 def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...]) -> Program:
     """Find what the tasks of this process share. `stack` undoes all that is replaced from here on."""
+    name_warnings()  # before the loggers are recorded, or each task would start without our handler
     require_loops()
     stack.callback(patches.undo, When.RESTART, When.FAILURE, When.JOB)
     load_adapters()

@@ -17,8 +17,8 @@ from operator import itemgetter
 from typing import Any, Protocol, TextIO
 
 from taskgraph.config import Config
+from taskgraph.engine.worker.job_warnings import report_pace
 from taskgraph.errors import GraphError
-from taskgraph.notices import say
 from taskgraph.protocol.pacing import LossLimit, Pace, retry_s
 from taskgraph.protocol.quiescence import NEVER, Probe, ProbeReply, Quiescence, QuiescenceDetector, StepLimits, Verdict
 from taskgraph.protocol.tree import children, parent
@@ -234,7 +234,7 @@ class Scheduler:
             self._count_cost()
             period_s = time.monotonic() - self._began
             if news := self._loss_limit.note(self._due - self._began, period_s, self._cost):
-                say(news)
+                report_pace(news)
 
     def _allow(self, more_steps: int) -> None:
         """Set how many steps a task may still begin when the next boundary is announced.

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import TaskId
-from taskgraph.notices import say
 from taskgraph.tasks.task import Task
+
+log = logging.getLogger(__name__)
 
 _Built = TypeVar("_Built")
 
@@ -46,7 +48,9 @@ def build_patiently(task: TaskId, build: Callable[[], _Built], is_current: Calla
         except OSError as error:
             if deadline is None:
                 deadline = time.monotonic() + RETRY_S
-                say(f"init of task {task} failed with {type(error).__name__}: {error}; retrying for {RETRY_S:g} s")
+                log.warning(
+                    "init of task %d failed with %s: %s; retrying for %g s", task, type(error).__name__, error, RETRY_S
+                )
             elif time.monotonic() >= deadline:
                 raise
         retry_at, pause_s = min(time.monotonic() + pause_s, deadline), 2 * pause_s

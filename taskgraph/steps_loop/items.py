@@ -5,13 +5,13 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
+import logging
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
 from typing import Any, cast
 
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.notices import say
 from taskgraph.resume.last_item import checksum_with_paths, is_same_item
 from taskgraph.resume.position import Batching, batching_of
 from taskgraph.state import random_state
@@ -24,6 +24,8 @@ from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.state.walk import Unkeepable, reach
+
+log = logging.getLogger(__name__)
 
 _END = object()
 SAME_ITEMS = (
@@ -362,7 +364,7 @@ class _Redrawn(Items):
         if not isinstance(loads(place), tuple):  # an earlier release has saved the state
             return _Stateful(self._source).resume(step, place)
         if step:
-            say(f"the loop reads {step} items again, because {self._why}")
+            log.warning("the loop reads %d items again, because %s", step, self._why)
         return super().resume(step, place)
 
 

@@ -75,6 +75,8 @@ class RepeatedStep:
         Gets the outcome of each comparison.
     attempt
         This launch. None: nobody would launch the job again.
+    warn
+        Gets the warning if a step differs.
 
     Attributes
     ----------
@@ -82,7 +84,14 @@ class RepeatedStep:
         None: this job takes none.
     """
 
-    def __init__(self, meetings: Meetings, verification: Verification, attempt: SupervisedAttempt | None) -> None:
+    def __init__(
+        self,
+        meetings: Meetings,
+        verification: Verification,
+        attempt: SupervisedAttempt | None,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._warn = warn
         self._meetings, self._verification, self._attempt = meetings, verification, attempt
         self.notes: StepNotes | None = None
         self._snapshot: int | None = None
@@ -155,13 +164,13 @@ class RepeatedStep:
                 self._say(f"{step} was repeated and {how}")
                 verification.agreed(f"{step} was repeated and {how}")
             case Agreement.DOUBTFUL:
-                self._say(
+                self._warn(
                     f"{step} was repeated and gave different values for {names}. The cause may be a clock, a cache, "
                     "uninitialized memory or amplified rounding errors, but state may also have been lost"
                 )
                 verification.doubted(own.paths if own.agreement is Agreement.DOUBTFUL else ())
             case Agreement.DIFFERENT:
-                self._say(f"NOT PROTECTED: {step} was repeated and gave different values for {names}. {_ADVICE}")
+                self._warn(f"NOT PROTECTED: {step} was repeated and gave different values for {names}. {_ADVICE}")
                 return names
         return None
 

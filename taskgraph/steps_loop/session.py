@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from taskgraph.checkpoints.relative_place import with_absolute_place
 from taskgraph.checkpoints.schedule import LIMIT_S
+from taskgraph.engine.worker.job_warnings import report_pace
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.notices import say
@@ -151,7 +152,7 @@ class Session:
         self.meetings = Meetings(self._engine)
         self.verdict = Protection(self.meetings, is_strict=bool(config.strict))
         self.verification = Verification(self.meetings, function, files.written_by_steps)
-        self.repeated = RepeatedStep(self.meetings, self.verification, self._attempt)
+        self.repeated = RepeatedStep(self.meetings, self.verification, self._attempt, self.verdict.warn)
         self.handlers = OwnHandlers(config.stop_timeout_s)
         self.watched = WatchedProgram()
         self.watched.gaps = self.verdict.brief
@@ -341,7 +342,7 @@ class Session:
                 case do.DeliverSignal():
                     self.handlers.deliver()
                 case do.Say(text):
-                    say(text)
+                    report_pace(text)
                 case do.ReportStale():
                     log.warning(_STALE, self.meetings.rank, "; ".join(self.stale[:10]))
                 case _:
@@ -494,6 +495,8 @@ class Session:
                 self.files.finish()
             self.files.leave()
             raise SystemExit(over.status) from None
+        finally:
+            self.verdict.log_warnings()
 
     # ---- services for the loops ----
 

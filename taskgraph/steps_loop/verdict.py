@@ -1,8 +1,9 @@
-"""Say whether a job is protected. All ranks know the same gaps, and rank 0 prints them."""
+"""Say whether a job is protected. All ranks know the same gaps, and rank 0 reports them."""
 
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Iterable
 
@@ -10,6 +11,8 @@ from taskgraph.errors import UsageError
 from taskgraph.notices import say
 from taskgraph.state.gaps import GAPS, Gap
 from taskgraph.steps_loop.meetings import Meetings
+
+log = logging.getLogger(__name__)
 
 MOST = 8
 """A job names so many gaps."""
@@ -35,6 +38,7 @@ class Protection:
         self._meetings, self._is_strict = meetings, is_strict
         self.gaps: dict[str, Gap] = {}
         self.lost: tuple[str, ...] = ()
+        self._warnings: list[str] = []
 
     @property
     def has_news(self) -> bool:
@@ -61,7 +65,7 @@ class Protection:
             self.gaps = self.gaps | {one.subject: one for one in news}
             if self._is_strict and may_raise:
                 raise UsageError(f"NOT PROTECTED, and the job is strict: {news[0]}")
-            self._say(f"NOT PROTECTED: {one}" for one in news)
+            self.warn(*(f"NOT PROTECTED: {one}" for one in news))
 
     def saved(self) -> None:
         """Note that a boundary has succeeded. All ranks call this."""
@@ -74,11 +78,26 @@ class Protection:
     def resumed(self, lost: Iterable[str]) -> None:
         """Note what the state lacks that the job has resumed from."""
         self.lost = tuple(dict.fromkeys(lost))[:MOST]
-        self._say(self._of_result())
+        self.warn(*self._of_result())
+        self.log_warnings()
 
     def differed(self, names: str) -> None:
         """Note that a repeated step has given other values. It may have other causes, so a strict job goes on too."""
         self.lost = tuple(dict.fromkeys((*self.lost, f"whatever has changed {names}")))[:MOST]
+
+    def warn(self, *texts: str) -> None:
+        """Queue warnings that all ranks have, for rank 0 to log.
+
+        They wait until the program has left the engine. The journal attributes writes from within the engine to
+        ``on_commit``, and would stop rolling back the program's log file.
+        """
+        if self._meetings.rank == 0:
+            self._warnings += texts
+
+    def log_warnings(self) -> None:
+        """Log the queued warnings."""
+        while self._warnings:
+            log.warning("%s", self._warnings.pop(0))
 
     def brief(self) -> list[str]:
         """Return a line for each gap, without its remedy."""

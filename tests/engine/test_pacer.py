@@ -104,6 +104,11 @@ def test_the_loss_is_bounded_and_the_job_says_what_that_costs(run, capsys):
     assert capsys.readouterr().err.count("a failure costs at most 10 s of work") == 1
 
 
+def test_a_limit_that_cannot_be_met_is_a_warning(run, caplog):
+    run(20, 60.0, 1.0, max_lost_s=10)
+    assert caplog.text.count("max_lost_s=10 cannot be met") == 1
+
+
 @pytest.mark.parametrize(("nbytes", "cost_s"), [(8, 100.0), (LARGE, 0.01)])
 def test_a_call_waits_for_a_second_if_the_state_is_small_or_cheap(run, nbytes, cost_s):
     snapshots = run(600, 1 / 64, cost_s, nbytes=nbytes, calls=lambda epoch: epoch == 500, others=Vote.LATER)

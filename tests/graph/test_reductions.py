@@ -43,9 +43,9 @@ SPLITS = [(0.3, 5, 0.25), (0.9, 2, 0.5), (0.1, 7, 0.75), (0.9, 1, 0.0)]
 
 @on_any_ranks
 @pytest.mark.parametrize("op", [max, min])
-def test_pythons_max_and_min_compare_tuples_as_a_whole_and_warn_once(ranks, op, capsys):
+def test_pythons_max_and_min_compare_tuples_as_a_whole_and_warn_once(ranks, op, caplog):
     assert reduced([{"best": split} for split in SPLITS], op, ranks) == {"best": op(SPLITS)}
-    assert capsys.readouterr().err.count("compares tuples as a whole") == 1
+    assert caplog.text.count("compares tuples as a whole") == 1
 
 
 @pytest.mark.parametrize(
@@ -59,21 +59,21 @@ def test_pythons_max_and_min_compare_tuples_as_a_whole_and_warn_once(ranks, op, 
         ([(4, 0), (np.array([3, 5]), np.array([1, -1]))], max, ([4, 5], [1, 0])),
     ],
 )
-def test_no_warning_comes_where_the_items_give_the_same(values, op, right, capsys):
+def test_no_warning_comes_where_the_items_give_the_same(values, op, right, caplog):
     np.testing.assert_equal(reduced(values, op, ranks=2), right)
-    assert "tuples" not in capsys.readouterr().err
+    assert "tuples" not in caplog.text
 
 
 @on_any_ranks
 @pytest.mark.parametrize("flags", [[np.True_] * 4, [np.ones(3, bool)] * 4, [0, 0, True, np.True_]])
-def test_a_sum_of_numpy_booleans_is_their_or_and_warns_once(ranks, flags, capsys):
+def test_a_sum_of_numpy_booleans_is_their_or_and_warns_once(ranks, flags, caplog):
     assert np.all(reduced(flags, ranks=ranks) == 1)
-    assert capsys.readouterr().err.count("adds NumPy booleans") == 1
+    assert caplog.text.count("adds NumPy booleans") == 1
 
 
-def test_pythons_booleans_are_counted_and_any_is_asked_by_max(capsys):
+def test_pythons_booleans_are_counted_and_any_is_asked_by_max(caplog):
     assert (reduced([True] * 4), reduced([np.True_, np.False_], "max")) == (4, True)
-    assert "booleans" not in capsys.readouterr().err
+    assert "booleans" not in caplog.text
 
 
 @pytest.mark.parametrize("op", ["sum", "max", "min"])

@@ -136,8 +136,8 @@ def repeat_a_step(folder: Path) -> None:
     from taskgraph.steps_loop import loop, repeated_step, session
     from taskgraph.system.supervised import SupervisedAttempt
 
-    def with_notes(meetings, verification, attempt):
-        repeated = repeated_step.RepeatedStep(meetings, verification, SupervisedAttempt(1, "0", folder))
+    def with_notes(meetings, verification, attempt, warn):
+        repeated = repeated_step.RepeatedStep(meetings, verification, SupervisedAttempt(1, "0", folder), warn)
         repeated.keep_beside(folder)
         return repeated
 

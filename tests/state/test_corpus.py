@@ -60,7 +60,9 @@ def servers(started, program):
 def whole_run(server, program, folder, **options):
     """Return the result of a run that ends well, and warns of nothing."""
     run = server.run(program, folder, **options)
-    assert (run.status, re.sub(r"\d+ % of the time is spent swapping .*\n", "", run.stderr)) == (0, ""), run.stderr
+    assert (run.status, re.sub(r"taskgraph: \d+ % of the time is spent swapping .*\n", "", run.stderr)) == (0, ""), (
+        run.stderr
+    )
     assert run.expected in {None, run.result}
     return run.result
 

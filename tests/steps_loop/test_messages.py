@@ -86,3 +86,34 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
     assert done.status == 75, done
     after_relaunch = done.stderr[done.stderr.index("taskgraph: the program goes on") :]
     assert all(line.startswith("taskgraph: ") for line in after_relaunch.splitlines()), done
+
+
+def test_a_warning_of_the_first_run_in_a_process_has_our_name():
+    command = [sys.executable, "-c", "import taskgraph as tg; tg.run(lambda comm: comm.allreduce(1), tasks=2)"]
+    said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr
+    assert said.count("taskgraph: program ended without a loop") == said.count("without a loop") == 1
+
+
+WITH_A_LOG = """
+    import logging, sqlite3
+    logging.basicConfig(filename="job.log", format="%(levelname)s %(message)s")
+    class Solver(sqlite3.Connection):
+        pass
+    solver = Solver(":memory:")
+    for step in tg.steps(6):
+        logging.error("step %d %s", step, bool(solver))
+        if step == 3 and once("bug"):
+            raise ValueError("a bug")
+"""
+
+
+def test_unprotected_state_is_logged_and_the_log_is_still_rolled_back(tmp_path):
+    script, log = write(tmp_path, WITH_A_LOG), tmp_path / "job.log"
+    failed = run(script, ranks=None, checkpoint="saved")
+    assert log.read_text().count("WARNING NOT PROTECTED: solver is") == 1
+    assert "tg.register" in log.read_text() and "tg.register" not in failed.stderr
+
+    done = run(script, ranks=None, checkpoint="saved")
+    assert re.findall(r"ERROR step (\d)", log.read_text()) == list("012345")
+    assert "WARNING NOT PROTECTED: the job has resumed without the state of solver" in log.read_text()
+    assert done.stderr.endswith("the result may be wrong\n") and "may differ" not in done.stderr, done

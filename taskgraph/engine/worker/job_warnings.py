@@ -1,19 +1,31 @@
-"""Warnings that any rank may have a reason for, and that the job prints once."""
+"""Warnings that any rank may have a reason for, and that the job logs once."""
 
 from __future__ import annotations
 
 import json
+import logging
 
 from taskgraph.ids import Rank
 from taskgraph.notices import say
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Topic
+from taskgraph.protocol.pacing import LimitMissed
 from taskgraph.protocol.tree import tree_place
 from taskgraph.system.transport import Transport
 
+log = logging.getLogger(__name__)
+
+
+def report_pace(news: str) -> None:
+    """Print what ``max_lost_s`` costs, or warn that it cannot be met. One rank calls this."""
+    if isinstance(news, LimitMissed):
+        log.warning("%s", news)
+    else:
+        say(news)
+
 
 class JobWarnings:
-    """Passes the first warning on each subject up the commit tree, whose root prints it.
+    """Passes the first warning on each subject up the commit tree, whose root logs it.
 
     The warning travels ahead of the rank's report of the epoch, so it reaches the root before the job can end.
     """
@@ -28,12 +40,12 @@ class JobWarnings:
         self._parent = tree_place(decision.live, self._rank).parent
 
     def warn(self, subject: str, text: str) -> None:
-        """Have a warning printed, unless there was one on this subject."""
+        """Have a warning logged, unless there was one on this subject."""
         if subject in self._subjects:
             return
         self._subjects.add(subject)
         if self._parent is None or self._transport is None:
-            say(text)
+            log.warning("%s", text)
         else:
             self._transport.send_control(self._parent, Topic.WARNING, 0, json.dumps([subject, text]).encode())
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from time import monotonic
 
 from taskgraph.config import Config
+from taskgraph.engine.worker.job_warnings import report_pace
 from taskgraph.ids import Epoch
-from taskgraph.notices import say
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.pacing import CALLS_BYTES, CALLS_WAIT_S, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
 from taskgraph.protocol.snapshot_plan import Vote
@@ -133,7 +133,7 @@ class Pacer:
         """Note that a snapshot follows this vote. It covers all calls so far."""
         news = pace.saving(now, self._spent_s())
         if news is not None and self._replicas.primaries and self._replicas.primaries[0].id == 0:
-            say(news)
+            report_pace(news)
         self._wanted_at = math.inf
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
         self._pays_at, self._needed_at = -math.inf, pace.needed_at

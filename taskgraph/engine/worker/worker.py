@@ -7,6 +7,7 @@ message is handled.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping
 from types import FrameType
@@ -29,7 +30,6 @@ from taskgraph.engine.worker.results import ResultExchange
 from taskgraph.engine.worker.task_errors import TaskErrors
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId, tasks_as_text
-from taskgraph.notices import say
 from taskgraph.protocol import halting
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
@@ -50,6 +50,8 @@ from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
+
+log = logging.getLogger(__name__)
 
 Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
 """Opens the transport of this rank."""
@@ -245,13 +247,13 @@ class Worker:
             return
         calls = f"the pending on_commit calls of {tasks_as_text(waiting)}, up to epoch {committed - 1},"
         if self._definition.config.checkpoint is not None:  # a resume repeats their epochs, and would make them twice
-            say(f"{calls} are left to the run that resumes from the checkpoint")
+            log.warning("%s are left to the run that resumes from the checkpoint", calls)
             return
-        say(f"{calls} are being made now, but the launcher may end the job before they finish")
+        log.warning("%s are being made now, but the launcher may end the job before they finish", calls)
         try:
             self._replicas.make_last_calls(committed)
         except Exception as error:
-            say(f"{calls} were not all made: {type(error).__name__}: {error}")
+            log.warning("%s were not all made: %s: %s", calls, type(error).__name__, error)
 
     @property
     def ran_out(self) -> bool:
@@ -480,7 +482,7 @@ class Worker:
                 "libraries, or one of them is faulty; or an array has uninitialized bytes, from np.empty outside build "
                 "or from the padding of records"
             )
-        say(f"{action.why}. Rolling back to the last state on which they agreed")
+        log.warning("%s. Rolling back to the last state on which they agreed", action.why)
         self._control.ask_move(self._member.generation, Disagreement(action.boundary, action.why))
 
     def _purge(self, action: do.Purge) -> None:

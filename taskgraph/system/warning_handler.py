@@ -24,5 +24,5 @@ class _LastResort(logging.Handler):
 
 @cache
 def name_warnings() -> None:
-    """Let each warning begin with ``taskgraph:``. Jobs and commands call this, since an import configures nothing."""
+    """Let each warning begin with ``taskgraph:``. Each entry point calls this, since an import configures nothing."""
     logging.getLogger("taskgraph").addHandler(_LastResort(logging.WARNING))
