@@ -106,6 +106,19 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
         The store contains several jobs, and `job` was omitted.
     TaskgraphError
         There is no complete checkpoint, one has an unknown format, or the store has failed for a minute.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import taskgraph as tg
+    >>> def fit(comm):
+    ...     weights = np.zeros(2)
+    ...     for step in comm.steps(3):
+    ...         weights += 1
+    >>> tg.run(fit, tasks=2, name="fit", checkpoint="checkpoints")
+    >>> saved = tg.load_checkpoint("checkpoints")
+    >>> saved[0]["weights"]  # of task 0
+    array([3., 3.])
     """
     name_warnings()
     where = os.fspath(url)

@@ -106,6 +106,21 @@ class Job(BaseJob):
     ------
     UsageError
         An option is unknown or out of bounds.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> class Hello(tg.Task):
+    ...     def set_epoch(self, ctx, epoch):
+    ...         ctx.compose(self.greet)
+    ...
+    ...     def greet(self, ins, outs):
+    ...         print("epoch", self.ctx.epoch)
+    >>> job = tg.Job("hello", num_tasks=1, epochs=2)
+    >>> job.set_task_builder(lambda task_id: Hello())
+    >>> status = job.start()
+    epoch 0
+    epoch 1
     """
 
     _encoded: Mapping[TaskId, Encoded] | None = None

@@ -2,6 +2,19 @@
 
 A linkage returns the neighbors of a task in an epoch. A topology is a set of named linkages, and checks that it fits
 the number of tasks. Every linkage here is `Static`: it is called only once for each task.
+
+Examples
+--------
+>>> import taskgraph as tg
+>>> class Node(tg.Task):
+...     def set_epoch(self, ctx, epoch):
+...         if ctx.task_id == 0:
+...             ctx.compose(lambda ins, outs: print(ctx.neighbors("left"), ctx.neighbors("right")))
+>>> job = tg.Job("ring", num_tasks=4, epochs=1)
+>>> job.add_topology(tg.topology.Ring())
+>>> job.set_task_builder(lambda task_id: Node())
+>>> status = job.start()
+(3,) (1,)
 """
 
 from __future__ import annotations

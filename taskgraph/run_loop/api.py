@@ -189,6 +189,17 @@ def run(
         The job failed. The reason was printed.
     UsageError
         `function` is not a function, does not take `args`, or an option is invalid; or a strict job is not protected.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> def count(comm, steps):
+    ...     total = 0
+    ...     for step in comm.steps(steps):
+    ...         total += comm.allreduce(1)
+    ...     return total
+    >>> tg.run(count, args=(10,), tasks=4)
+    40
     """
     if "num_tasks" in options:
         raise UsageError(f"num_tasks={options['num_tasks']}: in tg.run, use tasks= instead")

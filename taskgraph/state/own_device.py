@@ -35,6 +35,12 @@ def device(library: str | None = None) -> Any:
     ------
     UsageError
         The program has not imported the library, or it is not clear which one is meant.
+
+    Examples
+    --------
+    >>> import torch  # doctest: +SKIP
+    >>> import taskgraph as tg
+    >>> model = torch.nn.Linear(4, 1).to(tg.device())  # doctest: +SKIP
     """
     load_adapters()
     imported = sorted(libraries.select_device)

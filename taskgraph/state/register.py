@@ -201,6 +201,13 @@ def register_global(name: str, *, save: Callable[[], Any], restore: Callable[[An
     ------
     UsageError
         The name is not a string, or a function has the wrong signature.
+
+    Examples
+    --------
+    >>> import random
+    >>> import taskgraph as tg
+    >>> rng = random.Random(0)  # stands in for the generator of a compiled library
+    >>> tg.register_global("solver.rng", save=rng.getstate, restore=rng.setstate)
     """
     call = f"tg.register_global({name!r})"
     if not isinstance(name, str) or not name:

@@ -355,6 +355,14 @@ def on_commit(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> 
         A function that can be pickled. It must not communicate with other ranks.
     *args, **kwargs
         Its arguments.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> for step in tg.steps(2):  # doctest: +SKIP
+    ...     tg.on_commit(print, "finished step", step)
+    finished step 0
+    finished step 1
     """
     if _process.session is not None:
         _process.session.on_commit(function, args, kwargs)

@@ -35,7 +35,22 @@ ABSENT = Absent.ABSENT
 
 
 class CollectiveChannel(Protocol):
-    """A collective of one task. Compose it among the `outs` of one processor, and among the `ins` of a later one."""
+    """A collective of one task. Compose it among the `outs` of one processor, and among the `ins` of a later one.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> class Sum(tg.Task):
+    ...     def set_epoch(self, ctx, epoch):
+    ...         total = ctx.allreduce("total")
+    ...         ctx.compose(lambda ins, outs: outs[0].put(ctx.task_id + 1), outs=total)
+    ...         ctx.compose(lambda ins, outs: print(ins[0].get()), ins=total)
+    >>> job = tg.Job("sum", num_tasks=2, epochs=1)
+    >>> job.set_task_builder(lambda task_id: Sum())
+    >>> status = job.start()
+    3
+    3
+    """
 
     @property
     def id(self) -> CollectiveId:

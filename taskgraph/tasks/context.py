@@ -83,6 +83,20 @@ class Context:
         The id of this task, from 0 to ``num_tasks - 1``.
     num_tasks : int
         The number of tasks in the job.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> class Greeting(tg.Task):
+    ...     def set_epoch(self, ctx, epoch):
+    ...         if ctx.task_id == 0:
+    ...             ctx.compose(lambda ins, outs: outs[0].put("hello"), outs=ctx.outbound(1, "text"))
+    ...         else:
+    ...             ctx.compose(lambda ins, outs: print(ins[0].get()), ins=ctx.inbound(0, "text"))
+    >>> job = tg.Job("greeting", num_tasks=2, epochs=1)
+    >>> job.set_task_builder(lambda task_id: Greeting())
+    >>> status = job.start()
+    hello
     """
 
     _belongs_to_one_task = True

@@ -207,6 +207,25 @@ class Framework:
         The number of tasks in the job.
     is_primary : bool
         True if this rank runs the task, False on its backups.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import taskgraph as tg
+    >>> class Walker(tg.Task):
+    ...     def init(self, framework):
+    ...         self.speed = framework.task_id + 1  # constant, so it needs no protection
+    ...         self.position = framework.protect("position", np.zeros(1))
+    ...
+    ...     def set_epoch(self, ctx, epoch):
+    ...         ctx.compose(self.move)
+    ...
+    ...     def move(self, ins, outs):
+    ...         self.position += self.speed
+    >>> job = tg.Job("walker", num_tasks=2, epochs=3)
+    >>> job.set_task_builder(lambda task_id: Walker())
+    >>> job.start()
+    0
     """
 
     def __init__(

@@ -24,6 +24,29 @@ class Task(ABC):
     ctx : Context
         The context of this task, which `set_epoch` also gets as an argument. Outside of epochs, as in `init` and
         `exit`, it has only ``task_id``, ``num_tasks`` and ``shutdown``. A subclass may reuse the name.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import taskgraph as tg
+    >>> class Counter(tg.Task):
+    ...     def init(self, framework):
+    ...         self.count = framework.protect("count", np.zeros(1))
+    ...
+    ...     def set_epoch(self, ctx, epoch):
+    ...         ctx.compose(self.increment)
+    ...
+    ...     def increment(self, ins, outs):
+    ...         self.count += 1
+    ...
+    ...     def exit(self):
+    ...         return int(self.count[0])
+    >>> job = tg.Job("counter", num_tasks=2, epochs=3)
+    >>> job.set_task_builder(lambda task_id: Counter())
+    >>> job.start()
+    0
+    >>> job.results[0]
+    3
     """
 
     ctx: Any = ContextAttribute()

@@ -87,6 +87,17 @@ class Comm(NativeComm, ProgramMethods):
     rng
         A random number generator, seeded from the `seed` option and the task id. All of a task's communicators share
         it.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> def rotate(comm):
+    ...     value = comm.rank
+    ...     for step in comm.steps(2):
+    ...         value = comm.sendrecv(value, dest=(comm.rank + 1) % comm.size, source=(comm.rank - 1) % comm.size)
+    ...     return comm.gather(value)
+    >>> tg.run(rotate, tasks=3)
+    [1, 2, 0]
     """
 
     _services: CommServices
