@@ -255,7 +255,7 @@ def _digest(job: Found, ranks: Sequence[RankRecord], slow: Stragglers | None, ro
     busiest = sorted(live, key=lambda one: -_computing(_times(job, one)))[: room - 1]
     tables.append(_ranks_table(job, busiest, slow))
     of_all = f"{counted(len(live), 'rank')} on {counted(hosts, 'host')}"
-    tables[-1].caption = f"the busiest of {of_all}; use --host NAME or --all to see the others"
+    tables[-1].caption = f"the busiest of {of_all}; see --host NAME or --all"
     return tables
 
 
