@@ -229,6 +229,12 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 BLOCK
 assert status == 0 and trainer.metrics["loss"] < 1e-6
 """,
+    "api.md: model = model.to(tg.device())": """
+import torch
+model = torch.nn.Linear(2, 1)
+BLOCK
+assert model.weight.device == tg.device()
+""",
     "api.md: timers = tg.scratch({})": "BLOCK\nassert timers == {}",
 }
 

@@ -38,9 +38,7 @@ def device(library: str | None = None) -> Any:
 
     Examples
     --------
-    >>> import torch  # doctest: +SKIP
-    >>> import taskgraph as tg
-    >>> model = torch.nn.Linear(4, 1).to(tg.device())  # doctest: +SKIP
+    >>> model = model.to(tg.device())  # doctest: +SKIP
     """
     load_adapters()
     imported = sorted(libraries.select_device)
