@@ -31,7 +31,7 @@ REWOUND = "a rewind has taken them back beyond this checkpoint, and the steps in
 DAMAGED = "the journal is damaged"
 LARGE_TEMPORARY = "they are temporary, and too large or too many for a snapshot; create them in the working directory"
 NO_JOURNAL = "the journal is missing"
-UNSEEN = "their changes were not recorded, because the journal's library was not loaded into the ranks"
+UNSEEN = "their changes were not seen, because the journal's library was not loaded into the ranks"
 
 WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
 """Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
