@@ -77,7 +77,7 @@ class Handover:
         if is_main:
             log.warning(
                 "optimizer.state stays empty, because a copy for every rank would not fit into memory. To train on "
-                "with it, use checkpoint= and give this job more steps"
+                "with it, use checkpoint= and increase the steps of this job"
             )
 
     def advice(self) -> list[str]:
