@@ -91,6 +91,11 @@ def pool(
         An argument is invalid.
     Exception
         Under plain ``python``, any exception of `main`.
+
+    Examples
+    --------
+    >>> tg.pool(lambda pool: sum(pool.map(abs, [-1, -2, 3])))
+    6
     """
     if not callable(main):
         raise UsageError(f"main={main!r:.60} is not callable: pass a function that takes the pool")
@@ -159,7 +164,7 @@ class _PoolJob(Job):
         self.config = replace(self.config, epochs=None, needs=needs)
 
     def run_inline(self, program: PoolProgram, records: RecordedResults) -> Any:
-        with closing(InlineTask(program, records)) as task:
+        with closing(InlineTask(program, records, has_checkpoints=self.config.checkpoint is not None)) as task:
             self._progress = lambda: OwnProgress("call", task.done)
             self._run(PoolDefinition(self, lambda task_id: task, records, lambda tasks: None))
         return task.result

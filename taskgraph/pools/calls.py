@@ -13,6 +13,7 @@ from taskgraph.errors import UsageError
 from taskgraph.pools.keys import KeyPickler
 from taskgraph.pools.messages import POSITION, PackedCall
 from taskgraph.pools.pickling import LARGE_BYTES, CallPickler, classes_among, load_part, order_of
+from taskgraph.pools.settings import ModuleSettings
 
 _Value = TypeVar("_Value")
 
@@ -64,11 +65,8 @@ class CallSeries:
         See `KeyPickler`.
     sent
         Returns the blob with a digest if it is still in memory, which saves a copy.
-
-    Attributes
-    ----------
-    settings
-        See `KeyPickler`.
+    reads
+        Is called with the settings that each part of a call reads from the program's modules.
     """
 
     def __init__(
@@ -77,12 +75,13 @@ class CallSeries:
         salt: bytes = b"",
         imported: Collection[str] = (),
         sent: Callable[[int], bytes | None] = lambda digest: None,
+        reads: Callable[[ModuleSettings], None] = lambda settings: None,
     ) -> None:
         self._number, self._salt, self._imported, self._sent = number, salt, imported, sent
         self._count = 0
         self._functions, self._arguments = _Recent[_Part](), _Recent[_Part]()
         self._arrays = _Recent[tuple[int, bytes]]()
-        self.settings: dict[tuple[str, str], object] = {}
+        self._reads = reads
 
     def forget_arguments(self) -> None:
         """Read the arguments anew for the next call, because code has run that may have changed them."""
@@ -113,7 +112,7 @@ class CallSeries:
         """Return the digest of a value."""
         pickler = KeyPickler(lambda array: self._blob(array)[0], self._imported)
         digest = pickler.digest(value)
-        self.settings |= pickler.settings
+        self._reads(pickler.settings)
         return digest
 
     def _parts_of(self, values: list[Any], keywords: list[str]) -> list[_Part]:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from taskgraph.notices import say
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import unpack
 from taskgraph.pools.connection import STOP_SIGNALS, MessageSocket
@@ -23,8 +21,10 @@ from taskgraph.pools.pickling import MappedBlob, classes_among
 from taskgraph.pools.program import call_main
 from taskgraph.pools.remote import RemoteExecutor
 from taskgraph.pools.running import CallRunner, outcome_of, outcome_of_error, sequential_joblib
+from taskgraph.pools.settings import ModuleSettings, SettingsOfCalls, compare_with_script
 from taskgraph.pools.sources import ImportWatch
 from taskgraph.state import random_state, seeds
+from taskgraph.system.warning_handler import name_warnings
 
 _MAPPED_BYTES = 16 << 20
 """Smaller blobs are copied for each call, since each mapping takes a file descriptor."""
@@ -33,6 +33,7 @@ _MAPPED_BYTES = 16 << 20
 def serve(descriptor: int) -> None:
     """Do what the rank at the other end of a socket asks for."""
     _survive_stop_signals()
+    name_warnings()
     seeds.stop_watching()
     os.set_inheritable(descriptor, False)
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # this process may be killed at any time
@@ -73,7 +74,8 @@ def _run_calls(
 def _run_main(
     rank: MessageSocket,
     call: PackedCall,
-    settings: Mapping[tuple[str, str], object],
+    settings: ModuleSettings,
+    has_initializer: bool,
     salt: bytes,
     generators: random_state.States,
     width: int,
@@ -84,8 +86,8 @@ def _run_main(
         main, definitions = unpack(call)
         call.blobs.clear()
         _define_in_script(definitions)
-        _compare_settings(settings)
-        executor = RemoteExecutor(rank, salt, ranks)
+        compare_with_script(settings)
+        executor = RemoteExecutor(rank, salt, ranks, SettingsOfCalls(has_initializer=has_initializer))
         outcome = outcome_of(b"", call_main(main, executor, width, generators), classes_among(definitions))
     except BaseException as error:
         outcome = outcome_of_error(b"", error, ())
@@ -101,13 +103,3 @@ def _define_in_script(definitions: list[Any]) -> None:
     for definition in definitions:
         if definition.__module__ == "__main__":
             setattr(sys.modules["__main__"], definition.__qualname__, definition)
-
-
-def _compare_settings(settings: Mapping[tuple[str, str], object]) -> None:
-    for (module, name), value in settings.items():
-        fresh = vars(importlib.import_module(module)).get(name)
-        if repr(fresh) != repr(value):
-            say(
-                f"{module}.{name} is {value!r:.60} in the script, but {fresh!r:.60} in main and its calls, which "
-                "import the module afresh. If that matters, pass the value as an argument"
-            )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 from collections import Counter, defaultdict
@@ -9,7 +10,7 @@ from collections.abc import Mapping
 
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
-from taskgraph.notices import say, write_lines
+from taskgraph.notices import write_lines
 from taskgraph.pools.blobs import BlobCache, size_in_transit
 from taskgraph.pools.connection import PoolChild, wait_for
 from taskgraph.pools.messages import CallKey, CallOutcome, PackedCall, StationOrders, StationReport
@@ -18,6 +19,8 @@ from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.schedule import CallSchedule
 from taskgraph.pools.sources import merge
 from taskgraph.system.processes import unbound
+
+log = logging.getLogger(__name__)
 
 _NEXT_MAP_S = 0.01
 """How long the dealer waits for the next map after the last result of one, which saves an epoch."""
@@ -63,7 +66,14 @@ class Dealer:
         main, settings = program.pack_main()
         with unbound():  # this rank's core already has a child
             self.child = PoolChild(
-                "main", main.call, settings, program.salt, program.generators, records.width, self._ranks
+                "main",
+                main.call,
+                settings,
+                bool(program.initializer),
+                program.salt,
+                program.generators,
+                records.width,
+                self._ranks,
             )
         self._starts += 1
 
@@ -145,7 +155,7 @@ class Dealer:
             self._crashes[key] += 1
             cause = f"{outcome.text} in attempt {self._crashes[key]} of {self._program.attempts}"
             if self._crashes[key] < self._program.attempts:
-                say(f"a call {cause}, and is tried again")
+                log.warning("a call %s, and is tried again", cause)
                 return None
             outcome = outcome._replace(text=cause)
         del self._open[key]
@@ -170,6 +180,6 @@ class Dealer:
         if self._starts >= self._program.attempts:
             self._end_main(CallOutcome(b"", "crashed", text=cause))
             return
-        say(f"main {cause}, and starts again")
+        log.warning("main %s, and starts again", cause)
         self._forget_calls()
         self._start_main()

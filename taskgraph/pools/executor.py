@@ -12,11 +12,13 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from taskgraph.errors import UsageError
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import CallSeries, Submission
 from taskgraph.pools.messages import CallOutcome
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import error_in
+from taskgraph.pools.settings import ModuleSettings
 from taskgraph.pools.sources import own_modules
 
 _Result = TypeVar("_Result")
@@ -28,9 +30,10 @@ _PASSIVE = (list, tuple, range, np.ndarray, itertools.repeat)
 
 
 class PoolExecutor(Executor, ABC):
-    """Numbers and packs calls. A subclass gets them computed."""
+    """Numbers and packs calls. A subclass gets them computed. `CallSeries` describes the arguments."""
 
-    def __init__(self, salt: bytes) -> None:
+    def __init__(self, salt: bytes, reads: Callable[[ModuleSettings], None] = lambda settings: None) -> None:
+        self._reads = reads
         self._salt, self._imported = salt, frozenset(own_modules())
         self._numbers = itertools.count()
         self._blobs = BlobCache()
@@ -48,7 +51,7 @@ class PoolExecutor(Executor, ABC):
         """Begin the next map."""
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-        return CallSeries(next(self._numbers), self._salt, self._imported, self._blobs.get)
+        return CallSeries(next(self._numbers), self._salt, self._imported, self._blobs.get, self._reads)
 
     def submit(self, fn: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
         """Schedule ``fn(*args, **kwargs)`` with the values that the arguments have now."""
@@ -81,8 +84,17 @@ class PoolExecutor(Executor, ABC):
         """Refuse further calls."""
         self._is_shut_down = True
 
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("only main can use the pool, so it cannot be part of a call or a result")
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _AbsentPool, ()
+
+
+class _AbsentPool(Executor):
+    """What a call gets in place of the pool. An object may hold ``pool.map`` without using it, like DEAP's toolbox."""
+
+    def submit(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise UsageError("only main can use the pool: use a loop or the built-in map within a call")
+
+    new_series = submit  # cloudpickle sends ``pool.map`` as the function of the real class
 
 
 def _results(futures: deque[Future[_Result]], deadline: float | None) -> Iterator[_Result]:

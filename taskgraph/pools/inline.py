@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from bdb import BdbQuit
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -24,6 +25,8 @@ from taskgraph.pools.sources import ImportWatch, merge
 from taskgraph.state import random_state
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.task import Task
+
+_SNAPSHOT_WAIT_S, _NAP_S = 10.0, 0.01
 
 
 class InlineExecutor(PoolExecutor):
@@ -68,10 +71,12 @@ class InlineExecutor(PoolExecutor):
 class InlineTask(Task):
     """The only task. It has the `result` of ``main`` afterwards."""
 
-    def __init__(self, program: PoolProgram, records: RecordedResults) -> None:
+    def __init__(self, program: PoolProgram, records: RecordedResults, *, has_checkpoints: bool) -> None:
         self._program, self._records = program, records
         self._main = greenlet(self._run_main)
         self._executor: InlineExecutor | None = None
+        self._failure: Exception | None = None
+        self._patience_s = _SNAPSHOT_WAIT_S if has_checkpoints else 0.0
         self.result: Any = None
 
     @property
@@ -84,7 +89,17 @@ class InlineTask(Task):
         ctx.compose(self._resume)
 
     def _resume(self, ins: object, outs: object) -> None:
-        self._main.switch()
+        # An error saves only the last snapshot, which should have every result that main has seen.
+        if self._failure is None:
+            try:
+                self._main.switch()
+            except Exception as error:
+                self._failure = error
+        elif self._records.is_saved or self._patience_s <= 0:
+            raise self._failure
+        else:
+            time.sleep(_NAP_S)
+            self._patience_s -= _NAP_S
 
     def _run_main(self) -> None:
         self._records.begin()

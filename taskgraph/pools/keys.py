@@ -85,6 +85,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(SimpleNamespace(write=self._hash.update), protocol=5)
         self._digest_of_array, self._imported = digest_of_array, imported
         self._words: set[str] = set()
+        self._strings: set[str] = set()
         self._modules: dict[str, ModuleType] = {}
         self._libraries: set[str] = set()
         self._sets: dict[int, tuple[object, list[object]]] = {}
@@ -116,7 +117,8 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         packages = {name.partition(".")[0] for name in self._libraries} - {"taskgraph", "cloudpickle"}
         found: list[object] = [_version_of(name) for name in sorted(packages)]
         if not self._words.isdisjoint(("environ", "getenv")):
-            found += sorted(item for item in os.environ.items() if item[0] in self._words)
+            named = self._words | self._strings
+            found += sorted(item for item in os.environ.items() if item[0] in named)
         if not self._words.isdisjoint(("argv", "parse_args", "parse_known_args")):
             found += sys.argv[1:]
         return found
@@ -125,6 +127,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Describe the built-in types for which pickle does not call `reducer_override`."""
         cls = type(value)
         if cls is str:
+            self._strings.add(value)
             return b"s:" + value.encode("utf-8", "surrogatepass")
         if (cls is set or cls is frozenset) and _SCALARS.issuperset(map(type, value)):
             return self._sets.setdefault(id(value), (value, [cls, *sorted(value, key=repr)]))[1]

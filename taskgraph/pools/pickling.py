@@ -79,6 +79,13 @@ def _array(digest: int, dtype: Any, shape: tuple[int, ...], order: Literal["C", 
     return np.ndarray(shape, dtype, _copy_of(_blobs.get()[digest]), order=order)
 
 
+def _read_only_array(*arguments: Any) -> Any:
+    """Return the copy of a mapped file. A write has to fail, since it would never reach the file."""
+    array = _array(*arguments)
+    array.flags.writeable = False
+    return array
+
+
 def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return lru_cache(**parameters)(function)
 
@@ -127,9 +134,10 @@ class CallPickler(_Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Take large arrays out, and note the definitions."""
-        if is_large_array(value):
+        writes_to_file = type(value) is np.memmap and value.mode in ("r+", "w+")
+        if is_large_array(value) or writes_to_file:
             digest, self.blobs[digest] = self._blob_of_array(value)
-            return _array, (digest, value.dtype, value.shape, order_of(value))
+            return _read_only_array if writes_to_file else _array, (digest, value.dtype, value.shape, order_of(value))
         reduced = super().reducer_override(value)
         if reduced is NotImplemented or len(reduced) == 2:
             return reduced

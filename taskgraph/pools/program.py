@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from taskgraph.notices import say
 from taskgraph.pools.calls import CallSeries, Submission
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.messages import PackedCall
@@ -16,6 +16,8 @@ from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import has_joblib
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True)
@@ -40,8 +42,8 @@ class PoolProgram:
 
     def pack_main(self) -> tuple[Submission, dict[tuple[str, str], object]]:
         """Return ``main`` as a call, and the settings that it reads from the program's modules."""
-        series = CallSeries()
-        return series.pack(self.main, (), {}), series.settings
+        settings: dict[tuple[str, str], object] = {}
+        return CallSeries(reads=settings.update).pack(self.main, (), {}), settings
 
     @cached_property
     def _classes(self) -> list[type]:
@@ -70,7 +72,7 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, width: int, gene
         result = main(executor)
     executor.shutdown()
     if not executor.submitted:
-        say(
+        log.warning(
             "main has submitted no call, so it ran in one process and nothing was recorded. Use pool.map or "
             "pool.submit, or pass n_jobs=-1 to scikit-learn or joblib"
         )

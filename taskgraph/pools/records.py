@@ -15,7 +15,6 @@ from typing import NamedTuple
 import numpy as np
 
 from taskgraph.errors import CheckpointTooNew
-from taskgraph.notices import say
 from taskgraph.pools.messages import KEY_BYTES, POSITION, CallKey, SourceDigests
 from taskgraph.pools.sources import edited
 from taskgraph.tasks.framework import ObjectParts, SavedObjects, Stored
@@ -53,6 +52,8 @@ class RecordedResults(SavedObjects):
         The pickled result of ``main``, or empty.
     inherited, reused
         How many results an earlier run of ``main`` has left, and how many of them have answered a call.
+    is_saved
+        Whether the last snapshot has all results.
     """
 
     can_roll_back = True
@@ -62,6 +63,7 @@ class RecordedResults(SavedObjects):
         self.sources: SourceDigests = {}
         self.result = b""
         self.inherited = self.reused = 0
+        self.is_saved = True
         self._is_in_use = self._has_warned = False
         self._clear()
 
@@ -75,7 +77,10 @@ class RecordedResults(SavedObjects):
         self._is_in_use = True
         self.inherited, self.reused = len(self._offsets), 0
         if names := edited(self.sources):
-            say(f"the recorded results are discarded: the source or command line of {', '.join(names)} has changed")
+            log.warning(
+                "the recorded results are discarded: %s was edited, or reads other arguments or environment variables",
+                ", ".join(names),
+            )
             self.sources = {}
             self._clear()
 
@@ -110,6 +115,7 @@ class RecordedResults(SavedObjects):
             self._has_warned = True
             return False
         self._append(key, value)
+        self.is_saved = False
         return True
 
     def _entry(self, offset: int) -> _Entry:
@@ -139,6 +145,7 @@ class RecordedResults(SavedObjects):
 
     def save(self) -> ObjectParts:
         """Return the parts of a snapshot."""
+        self.is_saved = True
         header = {"format": _FORMAT, "used": self._used, "width": self.width, "sources": self.sources}
         return ObjectParts([json.dumps(header).encode(), self.result, b"{}", self._array], [2], ())
 

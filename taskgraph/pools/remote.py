@@ -13,6 +13,7 @@ from taskgraph.pools.calls import Submission
 from taskgraph.pools.connection import MessageSocket
 from taskgraph.pools.executor import PoolExecutor, complete
 from taskgraph.pools.messages import CallKey, CallOutcome
+from taskgraph.pools.settings import SettingsOfCalls
 
 _MOST_CALLS, _MOST_BYTES = 1 << 16, 256 << 20
 """A map waits while more than this is unfinished, as long as every rank has enough to do."""
@@ -28,8 +29,8 @@ class _Open(NamedTuple):
 class RemoteExecutor(PoolExecutor):
     """Gets calls computed by so many ranks."""
 
-    def __init__(self, dealer: MessageSocket, salt: bytes, ranks: int) -> None:
-        super().__init__(salt)
+    def __init__(self, dealer: MessageSocket, salt: bytes, ranks: int, settings: SettingsOfCalls) -> None:
+        super().__init__(salt, settings.compare)
         self._dealer, self._ranks = dealer, ranks
         self._open: dict[CallKey, _Open] = {}
         self._unfinished = self._size = 0

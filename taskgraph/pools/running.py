@@ -108,6 +108,8 @@ def outcome_of(key: CallKey, result: object, classes: Sequence[type]) -> CallOut
 
 def outcome_of_error(key: CallKey, error: BaseException, classes: Sequence[type]) -> CallOutcome:
     """Return the outcome of a call that has raised an exception, even one that cannot be pickled."""
+    if isinstance(error, ValueError) and "read-only" in str(error):
+        error.add_note("An np.memmap arrives as a read-only copy. To write to it, open its file within the function.")
     shown = traceback.TracebackException.from_exception(error)
     shown.stack[:] = [frame for frame in shown.stack if not frame.filename.startswith(_TASKGRAPH)]
     pickled = b""

@@ -87,5 +87,8 @@ def _digest_of_file(path: str) -> str | None:
         content = file.read()
         if re.search(rb"\b(argv|parse_args|parse_known_args)\b", content):  # its import may depend on the command line
             content += repr(sys.argv[1:]).encode()
+        if re.search(rb"\b(environ|getenv)\b", content):
+            quoted = set(re.findall(rb"""["'](\w+)["']""", content))
+            content += repr(sorted(item for item in os.environb.items() if item[0] in quoted)).encode()
         return xxhash.xxh3_128_hexdigest(content)
     return None

@@ -124,9 +124,9 @@ class Resumer:
             and (names := [name for name in ("weights", "data") if getattr(began, name) != getattr(own, name)])
         ):
             notes.append(
-                f"the job of its checkpoint began with other values of the {' and the '.join(names)}. That is to be "
-                "expected after an edit, or without a seed. If this is another case, use another name=, or start from "
-                "scratch with resume='never'"
+                f"the job of its checkpoint began with other values of the {' and the '.join(names)}. The saved "
+                "weights replace the script's, including frozen ones. If this is another case, use another name=, or "
+                "start from scratch with resume='never'"
             )
         for note in notes:
             log.warning("job %r resumes after step %d, and %s", manifest.job, manifest.name.boundary, note)

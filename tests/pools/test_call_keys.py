@@ -91,14 +91,23 @@ def test_the_command_line_a_named_environment_variable_and_a_version_do(key_of, 
     assert key(np.sum) != before
 
 
-def test_a_module_that_reads_the_command_line_counts_as_edited_with_another_one(monkeypatch, tmp_path):
-    (path := tmp_path / "pool_options.py").write_text("import sys\nCASE = sys.argv[1:]\n")
+def test_so_does_an_environment_variable_that_a_global_names(key_of, monkeypatch):
+    script = "import os\nNAME = 'POOL_CASE'\ndef work(): return os.environ[NAME]"
+    before = key_of(script)
+    monkeypatch.setenv("POOL_CASE", "b")
+    assert key_of(script) != before
+
+
+@pytest.mark.parametrize("source", ["sys.argv[1:]", "os.environ['POOL_CASE']"])
+def test_a_module_counts_as_edited_if_it_would_read_another_value(monkeypatch, tmp_path, source):
+    (path := tmp_path / "pool_options.py").write_text(f"import os, sys\nCASE = {source}\n")
     os.utime(path, (0, 0))
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "pool_options", SimpleNamespace(__file__=str(path)))
     sources = ImportWatch().news()
     assert "pool_options" not in edited(sources)
     monkeypatch.setattr(sys, "argv", ["script.py", "other"])
+    monkeypatch.setenv("POOL_CASE", "b")
     assert "pool_options" in edited(sources)
 
 

@@ -8,7 +8,9 @@ import subprocess
 import sys
 from collections import Counter
 
+import numpy as np
 import pytest
+from joblib import Parallel, delayed
 
 import taskgraph as tg
 from taskgraph.testing import mpirun as launching
@@ -100,12 +102,11 @@ def work(item):
 def main(pool):
     results = list(pool.map(work, range(4)))
     if "FAIL" in os.environ:
-        time.sleep(1)
         pool.submit(abs, 0).result()
         raise KeyError("a typo")
     return results
 
-if result := tg.pool(main, checkpoint="saved", checkpoint_every=1):
+if result := tg.pool(main, checkpoint="saved"):
     print(result)
 """
 EDITS = {
@@ -178,9 +179,9 @@ def test_the_example_finds_what_scikit_learn_finds_by_itself(mpirun, tmp_path):
     assert (done.status, done.stdout) == (0, alone(tmp_path, "-c", plain).stdout), done
 
 
-def test_a_main_that_submits_nothing_is_told_so(capsys):
+def test_a_main_that_submits_nothing_is_told_so(caplog):
     assert tg.pool(lambda pool: 5) == 5
-    assert "main has submitted no call" in capsys.readouterr().err
+    assert "main has submitted no call" in caplog.text
 
 
 def test_the_function_is_not_shadowed_by_its_package():
@@ -195,6 +196,36 @@ def test_a_wrong_argument_is_named(option):
         tg.pool(print, **{option: -1})
 
 
-def test_a_call_cannot_use_the_pool():
+def test_a_call_can_hold_the_pool_but_not_use_it():
+    assert tg.pool(lambda pool: pool.submit(callable, pool.map).result())
     with pytest.raises(tg.UsageError, match="only main can use the pool"):
-        tg.pool(lambda pool: pool.submit(lambda: pool.submit(abs, 1)))
+        tg.pool(lambda pool: pool.submit(pool.map, abs, [1]).result())
+
+
+@pytest.mark.parametrize("size", [4, 10_000])
+def test_a_write_to_a_mapped_file_fails_instead_of_getting_lost(tmp_path, size):
+    mapped = np.memmap(tmp_path / "sums", float, "w+", shape=size)
+    mapped[:] = 1
+    assert tg.pool(lambda pool: pool.submit(np.sum, mapped).result()) == size
+    with pytest.raises(ValueError, match="open its file within the function"):
+        tg.pool(lambda pool: pool.submit(np.copyto, mapped, 2).result())
+
+
+def test_a_program_that_prefers_threads_shares_its_memory_with_them():
+    seen = set()
+    tg.pool(lambda pool: Parallel(2, prefer="threads")(delayed(seen.add)(item) for item in range(3)))
+    assert seen == {0, 1, 2}
+
+
+@pytest.mark.soak
+def test_a_setting_of_main_that_calls_lack_is_named_once(mpirun, tmp_path):
+    (tmp_path / "helper.py").write_text("K = SAME = 1\n")
+    (script := tmp_path / "sweep.py").write_text(
+        "import taskgraph as tg, helper\n"
+        "def main(pool):\n"
+        "    for helper.K in 10, 20:\n"
+        "        pool.submit(lambda: helper.K + helper.SAME)\n"
+        "tg.pool(main)\n"
+    )
+    done = mpirun.run(script, ranks=2, cwd=tmp_path)
+    assert "taskgraph: main set helper.K to 10" in done.stderr and done.stderr.count("main set") == 1, done

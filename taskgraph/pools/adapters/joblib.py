@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from joblib import ParallelBackendBase
+from joblib.parallel import FallbackToBackend, ThreadingBackend
 
 from taskgraph.pools.adapters.sklearn import is_same_wrapper, without_unused_context
 from taskgraph.pools.calls import CallSeries
 from taskgraph.pools.executor import PoolExecutor
+from taskgraph.state.origin import is_of_program
+
+
+def _caller_of_joblib() -> str | None:
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((name for name in modules if not name.startswith(("joblib.", "taskgraph."))), None)
 
 
 @dataclass
@@ -47,6 +56,9 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
         """Let the pool decide how many calls are submitted ahead, because it may have more ranks than `n_jobs`."""
+        # Libraries take ``prefer`` as the hint that it is, but a program may rely on the shared memory of threads.
+        if options.get("prefer") == "threads" and is_of_program(_caller_of_joblib()):
+            raise FallbackToBackend(ThreadingBackend(nesting_level=0))
         parallel.pre_dispatch, parallel.batch_size = "all", "auto"
         return self.effective_n_jobs(n_jobs)
 
