@@ -7,8 +7,8 @@ every worker has imported its libraries. The pool runs with its default options.
 
 sleeps      96 log-normal sleeps of 24 s in all on 4 ranks, over the time if each starts the moment a rank is free
 long-fits   a grid search of SVMs on 2 ranks, over joblib with 2 processes; --long-fits sets its length
-short-fits  the same with 1,000 fits of a small naive Bayes classifier. With --short-fits 10000, joblib takes far
-            longer for each fit, since scikit-learn 1.9 sends the callback contexts of all fits with every batch
+short-fits  the same with 10,000 fits of a small naive Bayes classifier, in searches of --short-fits each. One large
+            search would slow joblib down, since scikit-learn 1.9 sends the callback contexts of all fits in each batch
 maps        500 successive maps of 32 calls that compute for 2 ms on 2 ranks, over mpi4py.futures with 2 workers
 cpu         the percentage of a core that the busier of 2 ranks takes while their calls compute for 3 s each
 """
@@ -67,14 +67,14 @@ def sleeps(options, pool):
     return timed(lambda: list(pool.map(time.sleep, SLEEPS)))
 
 
-def search(model, parameter, fits, samples):
+def search(model, parameter, fits, samples, searches=1):
     from joblib import Parallel, delayed
     from sklearn.model_selection import GridSearchCV
 
     x = np.random.default_rng(0).normal(size=(samples, 20))
     grid = GridSearchCV(model, {parameter: np.linspace(1, 2, fits // 5)}, n_jobs=2, refit=False)
     warm_up(lambda function, items: Parallel(2)(delayed(function)(grid) for _ in items), 2)
-    return timed(lambda: grid.fit(x, x[:, 0] * x[:, 1] > 0))
+    return timed(lambda: [grid.fit(x, x[:, 0] * x[:, 1] > 0) for _ in range(searches)])
 
 
 def long_fits(options, pool):
@@ -86,7 +86,7 @@ def long_fits(options, pool):
 def short_fits(options, pool):
     from sklearn.naive_bayes import GaussianNB
 
-    return search(GaussianNB(), "var_smoothing", options.short_fits, 100)
+    return search(GaussianNB(), "var_smoothing", options.short_fits, 100, -(-10_000 // options.short_fits))
 
 
 def maps(options, pool):
