@@ -8,7 +8,6 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -63,9 +62,15 @@ def _run_calls(
     with suppress(OSError):  # if memory runs out, the kernel should kill a call rather than a rank
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
     blobs = BlobCache(lambda blob: MappedBlob(blob) if len(blob) >= _MAPPED_BYTES else blob)
-    begins = partial(rank.send, None) if is_timed else lambda: None
+    imports = ImportWatch()
+
+    def begins() -> None:
+        imports.begin_call()
+        if is_timed:
+            rank.send(None)
+
     with sequential_joblib():
-        imports, runner = ImportWatch(), CallRunner(seed, initializer)
+        runner = CallRunner(seed, initializer)
         for call in map(blobs.fill, calls):
             outcome = runner.run(call, begins)
             rank.send((outcome, imports.news()))

@@ -52,7 +52,7 @@ class InlineExecutor(PoolExecutor):
 
         generators = random_state.take()
         with sequential_joblib():
-            outcome = self._runner.run(call)
+            outcome = self._runner.run(call, self._imports.begin_call)
         random_state.restore(generators)
         if isinstance(original := self._runner.error, BdbQuit):
             raise original

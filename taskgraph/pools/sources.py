@@ -27,6 +27,7 @@ def own_modules() -> dict[str, str]:
         name: file
         for name, file in files.items()
         if isinstance(file, str) and sys.modules.get(name) is not script and is_of_program(name)
+        if not name.startswith("__editable__")  # the import hook of setuptools, which differs between installations
     }
 
 
@@ -39,6 +40,12 @@ class ImportWatch:
         self._path = list(sys.path)
         self._count = 0
         self._seen: set[str] = set()
+        self._before_call: set[str] = set()
+
+    def begin_call(self) -> None:
+        """Note the modules that a loaded call finds. Its key covers what it reads from the environment by these."""
+        if len(sys.modules) != len(self._before_call):
+            self._before_call = set(sys.modules)
 
     def news(self) -> SourceDigests:
         """Return the digests of new modules: by name if an import would find them, and otherwise by path."""
@@ -48,12 +55,12 @@ class ImportWatch:
         new = {name: file for name, file in own_modules().items() if name not in self._seen}
         self._seen.update(new)
         return {
-            name if _find(name, self._path) == file else os.path.abspath(file): self._digest(file)
+            name if _find(name, self._path) == file else os.path.abspath(file): self._digest(name, file)
             for name, file in new.items()
         }
 
-    def _digest(self, file: str) -> str:
-        digest = _digest_of_file(file)
+    def _digest(self, name: str, file: str) -> str:
+        digest = _digest_of_file(file, with_environment=name not in self._before_call)
         with suppress(OSError):
             if digest and os.stat(file).st_mtime <= self._started_at:
                 return digest
@@ -63,7 +70,11 @@ class ImportWatch:
 def edited(sources: SourceDigests) -> list[str]:
     """Return the modules that a new process would find with another content."""
     files = {name: name if os.path.isabs(name) else _find(name, sys.path) for name in sources}
-    return sorted(name for name, file in files.items() if file is None or _digest_of_file(file) != sources[name])
+    return sorted(name for name, file in files.items() if file is None or not _matches(file, sources[name]))
+
+
+def _matches(file: str, digest: str) -> bool:
+    return any(_digest_of_file(file, with_environment=choice) == digest for choice in (False, True))
 
 
 def merge(known: SourceDigests, news: SourceDigests) -> None:
@@ -82,12 +93,12 @@ def _find(name: str, path: list[str]) -> str | None:
     return origin
 
 
-def _digest_of_file(path: str) -> str | None:
+def _digest_of_file(path: str, *, with_environment: bool) -> str | None:
     with suppress(OSError), open(path, "rb") as file:
         content = file.read()
         if re.search(rb"\b(argv|parse_args|parse_known_args)\b", content):  # its import may depend on the command line
             content += repr(sys.argv[1:]).encode()
-        if re.search(rb"\b(environ|getenv)\b", content):
+        if with_environment and re.search(rb"\b(environ|getenv)\b", content):
             quoted = set(re.findall(rb"""["'](\w+)["']""", content))
             content += repr(sorted(item for item in os.environb.items() if item[0] in quoted)).encode()
         return xxhash.xxh3_128_hexdigest(content)
