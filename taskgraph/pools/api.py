@@ -94,6 +94,7 @@ def pool(
 
     Examples
     --------
+    >>> import taskgraph as tg
     >>> tg.pool(lambda pool: sum(pool.map(abs, [-1, -2, 3])))
     6
     """

@@ -140,7 +140,7 @@ def test_a_torch_model_is_refused_before_the_first_step_for_the_moments_that_ada
     """
     done = run(write(tmp_path, source), ranks=1)
     assert (done.status, done.stdout) == (1, ""), done
-    assert f"has {size(3 * pieces * 256 << 20)}" in done.stderr, done
+    assert f"takes {size(3 * pieces * 256 << 20)}" in done.stderr, done
 
 
 LOOP = """
