@@ -122,7 +122,7 @@ class Config:
     num_tasks: Annotated[int, takes.integer(1), ProgramKind.GRAPH, ProgramKind.RUN]
     """The number of tasks; `tg.run` calls it `tasks`."""
     seed: Annotated[int, takes.integer(0, 2**128 - 1), ProgramKind.GRAPH, ProgramKind.RUN] = 0
-    """The seed of their random generators."""
+    """The seed of the tasks' random generators."""
     placement: Annotated[Placement, takes.choice("buddy", "dedicated"), ProgramKind.GRAPH, ProgramKind.RUN] = "buddy"
     """With `'dedicated'`, some ranks only keep backups."""
     rehearse: Annotated[int, takes.FLAG, ProgramKind.GRAPH, ProgramKind.RUN] = 0
@@ -134,7 +134,8 @@ class Config:
     balance: Annotated[int, takes.FLAG, ProgramKind.GRAPH] = 0
     """[Move tasks](placement.md#balancing) to balance the measured load."""
     lookahead: Annotated[int, takes.integer(0, 1_000_000), ProgramKind.GRAPH] = 0
-    """How many epochs a rank may [run ahead](running-ahead.md) of the slowest; more than 127 change nothing."""
+    """How many epochs a rank may [run ahead](running-ahead.md) of the slowest. Values above 127 have no further
+    effect."""
     results: Annotated[ResultPlace, takes.choice(*get_args(ResultPlace)), ProgramKind.GRAPH] = "all"
     """Which ranks get [the results](graphs.md#the-driver)."""
     random_streams: Annotated[int, takes.FLAG, ProgramKind.GRAPH] = 0
@@ -142,13 +143,14 @@ class Config:
     protect_every: Annotated[int | Literal["auto"] | None, takes.EPOCHS, ProgramKind.GRAPH] = None
     """Epochs between snapshots; `'auto'` and `None` [adapt to their cost](graphs.md#how-often-state-is-saved)."""
     lazy_backups: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
-    """Backups keep only snapshots, and run `init` when they take over; `None`: if the job uses GPUs."""
+    """Backups keep only snapshots, and run `init` when they take over. By default, this is enabled if the job uses
+    GPUs."""
     retries: Annotated[int, takes.integer(0), ProgramKind.GRAPH] = 0
-    """How often to [try again](replay.md#retries) after an exception in a task."""
+    """How many times to [try again](replay.md#retries) after an exception in a task."""
     replay: Annotated[str, takes.REPLAY, ProgramKind.GRAPH] = "on"
     """Whether a failing task leaves [a replay](replay.md); `'3:100-104'` also records these epochs of task 3."""
     replay_timeout_s: Annotated[float, takes.seconds(0.1, 86400), ProgramKind.GRAPH] = 120.0
-    """How long a failed job may take to record it."""
+    """How long a failed job may take to record a replay."""
 
     # Protection
     name: Annotated[str, _NAME]
@@ -163,32 +165,34 @@ class Config:
     list_state: Annotated[int, takes.FLAG, ProgramKind.RUN] = 0
     """Print what is saved."""
     outputs: Annotated[bool | tuple[str, ...], takes.PATHS, ProgramKind.STEPS] = True
-    """Roll back [output files](outputs.md); a list adds paths (`a:b` in the environment)."""
+    """Roll back [output files](outputs.md); pass a list to include further paths (`a:b` in the environment)."""
     outputs_limit_mb: Annotated[int, takes.integer(0, 2**40), ProgramKind.STEPS] = 4096
-    """The size limit of their journal, in MiB."""
+    """The size limit of the journal of output files, in MiB."""
     lease_s: Annotated[float, takes.seconds(2, 3600)] = 3.0
-    """The heartbeat timeout of a host; at least 3 s per 4,000 ranks."""
+    """The heartbeat timeout of a host. Large jobs raise it to at least 3 s per 4,000 ranks."""
     node: Annotated[str | None, takes.matching(r"[A-Za-z0-9_.-]{0,253}", _NAME_RULE)] = None
-    """This host's failure domain, such as its rack; backups go elsewhere. No other option may differ between ranks."""
+    """This host's failure domain, such as its rack; backups go to a different domain. No other option may differ
+    between ranks."""
 
     # Checkpoints
     checkpoint: Annotated[str | None, takes.LOCATION] = None
     """A directory or URL for [checkpoints](checkpoints.md)."""
     checkpoint_every: Annotated[int | Literal["auto"], takes.INTERVAL] = "auto"
-    """A number of epochs or outermost steps, or a time such as `'10m'`."""
+    """The interval between checkpoints: a number of epochs or outermost steps, or a time such as `'10m'`."""
     checkpoint_every_s: Annotated[float | None, takes.seconds(0.1, 1e9)] = None
-    """That time in seconds."""
+    """The interval between checkpoints, in seconds."""
     mtbf_s: Annotated[float, takes.seconds(1, 1e9)] = 86400.0
     """For `'auto'`: the mean time between failures that need a checkpoint."""
     keep_checkpoints: Annotated[int, takes.integer(2, 10_000)] = 2
-    """How many to keep, to [go back to](checkpoints.md#going-back)."""
+    """How many checkpoints to keep, so that you can [go back](checkpoints.md#going-back)."""
     resume: Annotated[Resuming, takes.choice(*get_args(Resuming))] = "auto"
     """`'auto'` resumes an unfinished job, `'never'` starts afresh, and `'require'` fails without a checkpoint. For the
     others, see [Edit and resume](resuming.md)."""
     other_ranks: Annotated[int, takes.FLAG, ProgramKind.STEPS] = 0
-    """Resume on [another number of ranks](other-ranks.md); also takes a dictionary of rules."""
+    """Resume on [a different number of ranks](other-ranks.md); also takes a dictionary of rules."""
     array: Annotated[ArrayUse, takes.choice(*get_args(ArrayUse))] = "sweep"
-    """Whether each task of a job array is a separate job, or [continues the last](clusters.md#arrays-and-chains)."""
+    """Whether each task of a job array is a separate job, or
+    [continues the previous one](clusters.md#arrays-and-chains)."""
     inputs: Annotated[Inputs, _INPUTS] = ()
     """[What the results depend on](resuming.md#other-inputs); keyword only."""
     checkpoint_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 60.0
@@ -202,20 +206,20 @@ class Config:
     etcd_user: Annotated[str | None, takes.TEXT] = None
     etcd_password: Annotated[str | None, takes.TEXT] = None
     etcd_password_file: Annotated[str | None, takes.FILE] = None
-    """Its user and password. Keep the password off command lines."""
+    """The user name and password for your etcd. Keep the password off command lines."""
     etcd_ca: Annotated[str | None, takes.FILE] = None
     etcd_cert: Annotated[str | None, takes.FILE] = None
     etcd_key: Annotated[str | None, takes.FILE] = None
-    """Its PEM files; `etcd_ca` turns TLS on."""
+    """The PEM files for your etcd; `etcd_ca` turns TLS on."""
     etcd_timeout_s: Annotated[float, takes.seconds(0.1, 3600)] = 10.0
     """The connection timeout at startup."""
     etcd_lost_after_s: Annotated[float, takes.seconds(1, 86400)] = 60.0
-    """How long etcd may be unreachable. With yours, this limits only recoveries; otherwise the job ends after 600 s
-    without etcd and progress."""
+    """How long etcd may be unreachable before the job ends. If you run etcd yourself, this limit applies only during a
+    recovery. At other times, the job ends once it has neither reached your etcd nor made progress for 600 s."""
 
     # Watching, testing and tuning
     progress: Annotated[ProgressMode, takes.switchable(takes.choice(*get_args(ProgressMode)), "auto", "off")] = "auto"
-    """By default a bar on a terminal, and lines elsewhere."""
+    """How to show progress. The default is a bar on a terminal, and lines elsewhere."""
     record: Annotated[str | None, takes.switchable(takes.LOCATION, ".", None)] = None
     """A `.json` file or a directory for [the record](watching.md#the-record); `True` is the working directory."""
     log: Annotated[str | None, takes.switchable(_LOCAL_PATH, ".", None), ProgramKind.GRAPH, ProgramKind.RUN] = None
@@ -223,15 +227,16 @@ class Config:
     watch: Annotated[int, takes.FLAG] = 1
     """Profile the job and keep a record."""
     stall_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 300.0
-    """When a rank without progress is reported, with its stack; `0`: never."""
+    """How long a rank may make no progress before it is reported with its stack. `0` disables the report."""
     abort_grace_s: Annotated[float, takes.seconds(0, 3600)] = 5.0
     """How long your code may continue after the job fails."""
     directory: Annotated[str | None, takes.TEXT._replace(is_keyword=False)] = None
     """[Replaces `/dev/shm`](clusters.md#shared-memory)."""
     waiter: Annotated[int, takes.FLAG._replace(is_keyword=False)] = 1
-    """With `0`, [a job under plain `mpirun`](failures.md#under-plain-mpirun) does not fork, and dies with any rank."""
+    """With `0`, [a job under plain `mpirun`](failures.md#under-plain-mpirun) does not fork, and ends if any rank
+    dies."""
     waiting: Annotated[Waiting, takes.choice(*get_args(Waiting))] = "auto"
-    """By default a waiting rank spins if it has a core."""
+    """By default a waiting rank spins if it has a core to itself."""
     threads: Annotated[int | None, takes.integer(1)] = None
     """[Threads](placement.md#threads) of BLAS, OpenMP and PyTorch in each process."""
     faults: Annotated[str, takes.TEXT] = ""
