@@ -7,7 +7,6 @@ around single epochs, which become rarer.
 
 from __future__ import annotations
 
-import logging
 import math
 import sys
 import time
@@ -40,12 +39,13 @@ from taskgraph.state.adapter import load_adapters
 from taskgraph.state.audit import versions_read
 from taskgraph.state.contents import Cache
 from taskgraph.state.gaps import Gap
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context
 from taskgraph.tasks.processor import refuse_if_suspending
 from taskgraph.tasks.task import Task
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 FIRST_EPOCHS = 3
 """The number of epochs after the first one that are watched, whatever that costs."""
@@ -104,7 +104,7 @@ class GraphAudit:
         self._with_news: set[TaskId] = set()
         self._said: set[object] = set()
         self._asked: set[object] = set()
-        self._findings: list[Gap] = []
+        self._findings: list[tuple[object, Gap]] = []
         self.reasons: tuple[str, ...] = ()
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
@@ -416,17 +416,17 @@ class GraphAudit:
         if key not in said and len(said) < MAX_FINDINGS:
             said.add(key)
             if isinstance(finding, Gap):
-                self._findings.append(finding)
+                self._findings.append((key, finding))
             else:
-                log.warning("%s", finding)
+                log.warning("%s", finding, extra={"about": key})
 
     def _report(self) -> None:
         findings, self._findings = self._findings, []
         if findings and self._definition.config.strict:
-            raise UsageError(f"NOT PROTECTED, and the job is strict: {findings[0]}")
-        for gap in findings:
+            raise UsageError(f"NOT PROTECTED, and the job is strict: {findings[0][1]}")
+        for key, gap in findings:
             self.reasons += (f"{gap.subject} is {gap.why}",)
-            log.warning("NOT PROTECTED: %s", gap)
+            log.warning("NOT PROTECTED: %s", gap, extra={"about": key})
 
     @contextmanager
     def _harmless(self) -> Iterator[None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -31,11 +30,12 @@ from taskgraph.state.contents import VERSION, Cache
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import size_of_data
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context
 from taskgraph.tasks.task import Task
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _LINKED_EPOCHS = 3
 """The neighbors in this many epochs stand for a linkage."""

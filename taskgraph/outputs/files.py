@@ -601,7 +601,7 @@ class OutputFiles:
         if self._leader is None:
             return None
         to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names, is_edited)
-        outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch)
+        outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch, self.report.warn)
         way_back.publish(self._journal, self._launch, outcome)
         if self._journal.directory.exists():
             self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)

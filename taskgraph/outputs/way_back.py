@@ -51,7 +51,12 @@ class UndoOutcome(NamedTuple):
 
 
 def go_back(
-    journal: FileJournal, to: Destination, places: JournalPlaces, is_named: Callable[[str], bool], launch: int
+    journal: FileJournal,
+    to: Destination,
+    places: JournalPlaces,
+    is_named: Callable[[str], bool],
+    launch: int,
+    warn: Callable[[str], None],
 ) -> UndoOutcome:
     """Undo all since a boundary.
 
@@ -72,7 +77,7 @@ def go_back(
         with suppress(OSError):  # they may have the only copy of what the setup code has removed
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
-        say(
+        warn(
             f"the journal for rolling back output files cannot be used: {error}. The files that it saved are in "
             f"{shown(journal.stash.directory)}"
         )

@@ -82,6 +82,7 @@ from taskgraph.system.launcher import (
 from taskgraph.system.mpi import open_communicator, open_transport, require_threads
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.system.once import sharing_warnings
 from taskgraph.system.processes import Process, alive
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.transport import Handlers, Transport
@@ -132,6 +133,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
 
     needs_threads = definition.config.needs.has_task_threads
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
+        until_end.enter_context(sharing_warnings(job))
         until_keeper.enter_context(starting(os.environ))
         with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
             communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)

@@ -8,7 +8,6 @@ such as a trainer to its settings, is no such case if the loop has only changed 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -18,8 +17,9 @@ from taskgraph.resume.edits import Start
 from taskgraph.run_loop.variables import TaskVariables
 from taskgraph.state.digest import Prints
 from taskgraph.state.walk import Unkeepable
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 @contextmanager

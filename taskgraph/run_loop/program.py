@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import logging
 import threading
 import time
 import types
@@ -35,8 +34,9 @@ from taskgraph.run_loop.sandbox.standard_input import StandardInput
 from taskgraph.run_loop.step_counts import without_counts
 from taskgraph.run_loop.transcript import Transcript
 from taskgraph.state.origin import add_package_of, runs_program
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class Program:

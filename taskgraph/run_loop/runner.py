@@ -53,6 +53,7 @@ from taskgraph.state.pickling import dumps
 from taskgraph.state.sizes import Sizes
 from taskgraph.state.snapshot import Growth
 from taskgraph.state.zeros import zeros_for
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.framework import SavedParts
 
@@ -60,7 +61,7 @@ T = TypeVar("T")
 
 MOST_KEPT = 256 << 20
 """If the last states of finished loops have more bytes, the user gets a warning."""
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class Runner:

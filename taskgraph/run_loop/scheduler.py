@@ -7,7 +7,6 @@ runs. When no task of the rank can run, the rank replies to the probes of `proto
 from __future__ import annotations
 
 import json
-import logging
 import math
 import os
 import sys
@@ -28,6 +27,7 @@ from taskgraph.run_loop.comm.constants import ANY
 from taskgraph.run_loop.interrupt import Interrupt, InterruptHandled
 from taskgraph.run_loop.turns import TurnThread
 from taskgraph.state import holdings, random_state
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.task_messenger import TaskMessenger
 
 FIRST = 5
@@ -46,7 +46,7 @@ PATIENCE_S = 10.0
 _OUTSIDE = ", outside of a loop over comm.steps. Use comm.steps there too"
 _WITHIN_A_STEP = ", while others have stopped before a step. Move the receive to the start of each step of this loop"
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 def working_directory() -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
-import logging
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
@@ -24,8 +23,9 @@ from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.state.walk import Unkeepable, reach
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _END = object()
 SAME_ITEMS = (

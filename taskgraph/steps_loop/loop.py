@@ -6,7 +6,6 @@ state of its end, one around the saved step takes that of the start of its step,
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 import types
@@ -45,6 +44,7 @@ from taskgraph.steps_loop.same_items import record_lists, restore_length, restor
 from taskgraph.steps_loop.session import Session
 from taskgraph.steps_loop.variables import Variables
 from taskgraph.steps_loop.working_directory import WorkingDirectory
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import LARGE_STATE
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
@@ -58,7 +58,7 @@ _EACH_A_COPY = (
 _INSTEAD = "Or create such objects within each step, or exclude a single one with tg.scratch"
 _KEEP = "Or list everything that must be saved in keep=[...]"
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class Loop:

@@ -7,7 +7,6 @@ copy.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,8 +15,9 @@ from pathlib import PurePath
 from taskgraph.errors import UsageError
 from taskgraph.resume.provenance import Edit
 from taskgraph.system.invocation import command_directory, with_moves
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class WorkingDirectory:

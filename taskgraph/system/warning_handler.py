@@ -9,15 +9,22 @@ from functools import cache
 from taskgraph.notices import say
 
 
+def handlers_of(record: logging.LogRecord) -> list[logging.Handler]:
+    """Return the handlers that a record is offered to."""
+    handlers = []
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        handlers += logger.handlers
+        logger = logger.parent if logger.propagate else None
+    return handlers
+
+
 class _LastResort(logging.Handler):
     """Takes the place of `logging.lastResort`, which does not say who is speaking."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            if any(one is not self for one in logger.handlers):
-                return
-            logger = logger.parent if logger.propagate else None
+        if any(one is not self for one in handlers_of(record)):
+            return
         with suppress(ValueError):  # the arguments do not fit the message
             say(self.format(record))
 

@@ -7,7 +7,6 @@ such as an entry in a table of plugins, or its own `comm` after ``from parallel 
 from __future__ import annotations
 
 import importlib
-import logging
 import sys
 import threading
 import types
@@ -29,10 +28,11 @@ from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import is_found_by_name
 from taskgraph.state.origin import is_of_program
 from taskgraph.state.patches import When
+from taskgraph.system.once import shared_logger
 
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _ONCE = "Python runs a module only once for all tasks of a process, and not again after a failure"
 

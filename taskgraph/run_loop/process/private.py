@@ -7,7 +7,6 @@ what was there when the job began.
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 import time
@@ -26,8 +25,9 @@ from taskgraph.state.comparison import is_same
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import IDENTITIES, size_of_data
 from taskgraph.state.random_state import is_of_process
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 MOST_COPIED = 64 << 20
 """An array with more bytes stays as it is. No task may change it."""

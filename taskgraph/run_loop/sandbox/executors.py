@@ -5,7 +5,6 @@ A thread that loads the next batch may draw random numbers, or add to a list. Th
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 import types
@@ -16,8 +15,9 @@ from typing import Any
 
 from taskgraph.state import patches
 from taskgraph.state.patches import When
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 PATIENCE_S = 10.0
 """How long to wait for a call, in seconds."""

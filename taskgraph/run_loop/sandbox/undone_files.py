@@ -8,7 +8,6 @@ file is there twice. Nothing here removes or empties a file, because another pro
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import threading
 from typing import Any, NamedTuple
@@ -18,8 +17,9 @@ from taskgraph.run_loop.sandbox.file_times import made_here_at
 from taskgraph.state import audit, patches
 from taskgraph.state.origin import frame_of_program
 from taskgraph.state.patches import When
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class _Undone(NamedTuple):
