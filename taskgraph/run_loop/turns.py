@@ -16,6 +16,9 @@ from typing import Any, TypeVar
 
 from taskgraph.errors import UsageError
 from taskgraph.state.locks import line_with_lock
+from taskgraph.system.once import shared_logger
+
+log = shared_logger(__name__)
 
 T = TypeVar("T")
 
@@ -89,6 +92,24 @@ class TurnThread:
         else:
             self._mine.release()
         self._runs = True
+        try:
+            self._wait_for_pause()
+        except UsageError:
+            raise
+        except Exception as of_handler:  # only a signal handler runs in this thread meanwhile
+            log.warning(
+                "a signal handler raised %s, but a handler cannot interrupt a task of tg.run: Python runs it in the "
+                "main thread, so your function cannot catch the exception. For a time limit, check the clock in your "
+                "function, or use tg.pool with call_timeout_s=",
+                type(of_handler).__name__,
+            )
+            raise
+        self._runs = False
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def _wait_for_pause(self) -> None:
         while not self._others.acquire(timeout=_LOOK_S):
             self._interrupt_program()
             where = line_with_lock(self._ident)
@@ -97,10 +118,6 @@ class TurnThread:
                     f"{where} waits for a lock that another task of this process holds, and that task waits for a "
                     "message: create the lock inside the function, or release it before you send or receive"
                 )
-        self._runs = False
-        error, self._error = self._error, None
-        if error is not None:
-            raise error
 
     def interrupt(self) -> None:
         """Raise `KeyboardInterrupt` in the function: at once if it runs code of the program, else in `check`."""
