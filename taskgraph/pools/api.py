@@ -137,7 +137,7 @@ def _number_of_ranks(launched: Launched) -> int:
     if attempt is not None and attempt.number:  # the snapshots in memory have the tasks of the first launch
         return attempt.first_ranks
     if (size := launched.size or from_environment("num_tasks", os.environ)) is None:
-        raise UsageError(f"{launched.launcher} does not tell the number of processes: set TASKGRAPH_NUM_TASKS to it")
+        raise UsageError(f"{launched.launcher} does not report the number of processes: set TASKGRAPH_NUM_TASKS")
     return int(size)
 
 

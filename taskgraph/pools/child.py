@@ -15,6 +15,7 @@ from typing import Any
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import unpack
 from taskgraph.pools.connection import STOP_SIGNALS, MessageSocket
+from taskgraph.pools.memmaps import explaining_writes
 from taskgraph.pools.messages import PackedCall
 from taskgraph.pools.pickling import MappedBlob, classes_among
 from taskgraph.pools.program import call_main
@@ -88,12 +89,13 @@ def _run_main(
 ) -> None:
     executor = None
     try:
-        main, definitions = unpack(call)
-        call.blobs.clear()
-        _define_in_script(definitions)
-        compare_with_script(settings)
-        executor = RemoteExecutor(rank, salt, ranks, SettingsOfCalls(has_initializer=has_initializer))
-        outcome = outcome_of(b"", call_main(main, executor, width, generators), classes_among(definitions))
+        with explaining_writes(set()):
+            main, definitions = unpack(call)
+            call.blobs.clear()
+            _define_in_script(definitions)
+            compare_with_script(settings)
+            executor = RemoteExecutor(rank, salt, ranks, SettingsOfCalls(has_initializer=has_initializer))
+            outcome = outcome_of(b"", call_main(main, executor, width, generators), classes_among(definitions))
     except BaseException as error:
         outcome = outcome_of_error(b"", error, ())
     sys.stdout.flush()

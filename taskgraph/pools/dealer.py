@@ -121,7 +121,7 @@ class Dealer:
         if self.failure.kind == "crashed":
             raise TaskgraphError(f"main {self.failure.text}")
         write_lines(sys.stderr, self.failure.text.splitlines())
-        raise TaskgraphError("main has raised the exception above")
+        raise TaskgraphError("main raised the exception above")
 
     def close(self) -> None:
         """End the process of ``main``. If that has returned, it may first close its files."""
@@ -155,7 +155,7 @@ class Dealer:
             self._crashes[key] += 1
             cause = f"{outcome.text} in attempt {self._crashes[key]} of {self._program.attempts}"
             if self._crashes[key] < self._program.attempts:
-                log.warning("a call %s, and is tried again", cause)
+                log.warning("a call %s; retrying it", cause)
                 return None
             outcome = outcome._replace(text=cause)
         del self._open[key]
@@ -180,6 +180,6 @@ class Dealer:
         if self._starts >= self._program.attempts:
             self._end_main(CallOutcome(b"", "crashed", text=cause))
             return
-        log.warning("main %s, and starts again", cause)
+        log.warning("main %s; restarting it", cause)
         self._forget_calls()
         self._start_main()

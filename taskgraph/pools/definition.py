@@ -65,7 +65,9 @@ class PoolDefinition(GraphDefinition):
 def _parts_in(store: CheckpointStore, manifest: Manifest) -> list[bytearray]:
     with store.open_task(manifest, 0) as reader:
         if [part.name for part in reader.head.parts[:1]] != [_STATE]:
-            raise UsageError(f"checkpoint {manifest.name} of job {manifest.job!r} is not a pool's: use another name=")
+            raise UsageError(
+                f"checkpoint {manifest.name} of job {manifest.job!r} was not written by a pool: use another name="
+            )
         return [reader.read(number) for number, part in enumerate(reader.head.parts) if part == OBJECTS]
 
 

@@ -20,6 +20,7 @@ from weakref import finalize
 import cloudpickle
 import numpy as np
 
+from taskgraph.pools.memmaps import lock_copy, stands_for_file
 from taskgraph.state.origin import is_at_module_level
 from taskgraph.system.memory_file import memory_file
 
@@ -80,10 +81,7 @@ def _array(digest: int, dtype: Any, shape: tuple[int, ...], order: Literal["C", 
 
 
 def _read_only_array(*arguments: Any) -> Any:
-    """Return the copy of a mapped file. A write has to fail, since it would never reach the file."""
-    array = _array(*arguments)
-    array.flags.writeable = False
-    return array
+    return lock_copy(_array(*arguments))
 
 
 def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
@@ -134,7 +132,7 @@ class CallPickler(_Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Take large arrays out, and note the definitions."""
-        writes_to_file = type(value) is np.memmap and value.mode in ("r+", "w+")
+        writes_to_file = stands_for_file(value)
         if is_large_array(value) or writes_to_file:
             digest, self.blobs[digest] = self._blob_of_array(value)
             return _read_only_array if writes_to_file else _array, (digest, value.dtype, value.shape, order_of(value))

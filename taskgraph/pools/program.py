@@ -73,7 +73,7 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, width: int, gene
     executor.shutdown()
     if not executor.submitted:
         log.warning(
-            "main has submitted no call, so it ran in one process and nothing was recorded. Use pool.map or "
+            "main submitted no calls, so it ran in one process and nothing was recorded. Use pool.map or "
             "pool.submit, or pass n_jobs=-1 to scikit-learn or joblib"
         )
     return result

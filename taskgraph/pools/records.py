@@ -78,7 +78,8 @@ class RecordedResults(SavedObjects):
         self.inherited, self.reused = len(self._offsets), 0
         if names := edited(self.sources):
             log.warning(
-                "the recorded results are discarded: %s was edited, or reads other arguments or environment variables",
+                "the recorded results are discarded: %s was edited, or the arguments or environment variables that it "
+                "reads have changed",
                 ", ".join(names),
             )
             self.sources = {}

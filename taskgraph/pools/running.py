@@ -15,6 +15,7 @@ from typing import Any
 from taskgraph.errors import CallFailed
 from taskgraph.graph.random_streams import call_seeded
 from taskgraph.pools.calls import CallSeries, unpack
+from taskgraph.pools.memmaps import explaining_writes
 from taskgraph.pools.messages import POSITION, CallKey, CallOutcome, PackedCall
 from taskgraph.pools.pickling import ResultPickler, classes_among, load_result
 
@@ -53,11 +54,13 @@ class CallRunner:
     def __init__(self, seed: int, initializer: PackedCall | None) -> None:
         self._seed = seed
         self._initialized: dict[str, dict[str, Any]] = {}
+        self._memmaps: set[int] = set()  # those of the initializer, which may keep them for the calls
         self._failure: CallOutcome | None = None
         self.error: BaseException | None = None
         if initializer is not None:
             try:
-                self._initialize(initializer)
+                with explaining_writes(self._memmaps):
+                    self._initialize(initializer)
             except Exception as error:
                 self._failure = outcome_of_error(b"", error, ())
 
@@ -80,15 +83,16 @@ class CallRunner:
             return self._failure._replace(key=call.key)
         self.error, classes, began = None, [], time.monotonic()
         try:
-            function, definitions = unpack(call)
-            classes = classes_among(definitions)
-            for namespace in _namespaces(definitions):
-                namespace.update(self._initialized.get(namespace.get("__name__", ""), ()))
-            begins()
-            # The seed must not depend on the digest, or a digest that differs needlessly would change the result.
-            outcome = outcome_of(
-                call.key, call_seeded((self._seed, *POSITION.unpack_from(call.key)), function), classes
-            )
+            with explaining_writes(set(self._memmaps)):
+                function, definitions = unpack(call)
+                classes = classes_among(definitions)
+                for namespace in _namespaces(definitions):
+                    namespace.update(self._initialized.get(namespace.get("__name__", ""), ()))
+                begins()
+                # The seed must not depend on the digest, or a needless difference there would change the result.
+                outcome = outcome_of(
+                    call.key, call_seeded((self._seed, *POSITION.unpack_from(call.key)), function), classes
+                )
         except (Exception, SystemExit) as error:
             self.error, outcome = error, outcome_of_error(call.key, error, classes)
         return outcome._replace(seconds=time.monotonic() - began)
@@ -108,8 +112,6 @@ def outcome_of(key: CallKey, result: object, classes: Sequence[type]) -> CallOut
 
 def outcome_of_error(key: CallKey, error: BaseException, classes: Sequence[type]) -> CallOutcome:
     """Return the outcome of a call that has raised an exception, even one that cannot be pickled."""
-    if isinstance(error, ValueError) and "read-only" in str(error):
-        error.add_note("An np.memmap arrives as a read-only copy. To write to it, open its file within the function.")
     shown = traceback.TracebackException.from_exception(error)
     shown.stack[:] = [frame for frame in shown.stack if not frame.filename.startswith(_TASKGRAPH)]
     pickled = b""

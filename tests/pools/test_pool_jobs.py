@@ -83,7 +83,7 @@ def test_a_stop_does_not_wait_for_calls_and_any_number_of_ranks_resumes(mpirun, 
         job.wait_for_line("began 7", 100)
         job.kill(signal.SIGUSR1)
         stopped = job.finish(50)
-    assert stopped.status == 75 and "tried again" not in stopped.stderr, stopped
+    assert stopped.status == 75 and "retrying" not in stopped.stderr, stopped
     (tmp_path / "gate").touch()
     done = alone(tmp_path, script) if ranks is None else mpirun.run(script, ranks=ranks, cwd=tmp_path)
     assert "result 204" in done.stdout, done
@@ -181,7 +181,7 @@ def test_the_example_finds_what_scikit_learn_finds_by_itself(mpirun, tmp_path):
 
 def test_a_main_that_submits_nothing_is_told_so(caplog):
     assert tg.pool(lambda pool: 5) == 5
-    assert "main has submitted no call" in caplog.text
+    assert "main submitted no calls" in caplog.text
 
 
 def test_the_function_is_not_shadowed_by_its_package():
@@ -209,6 +209,29 @@ def test_a_write_to_a_mapped_file_fails_instead_of_getting_lost(tmp_path, size):
     assert tg.pool(lambda pool: pool.submit(np.sum, mapped).result()) == size
     with pytest.raises(ValueError, match="open its file within the function"):
         tg.pool(lambda pool: pool.submit(np.copyto, mapped, 2).result())
+
+
+def test_a_write_to_another_read_only_array_does_not_blame_a_mapped_file(tmp_path):
+    def main(pool):
+        pool.submit(np.sum, np.memmap(tmp_path / "sums", float, "w+", shape=4)).result()
+        return pool.submit(lambda: np.broadcast_to(0, 4).fill(1)).exception()
+
+    error = tg.pool(main)
+    assert "read-only" in str(error) and not hasattr(error, "__notes__")
+
+
+PASSES_A_FILE_ON = """
+import numpy as np, taskgraph as tg
+
+mapped = np.memmap("sums", float, "w+", shape=20_000)
+tg.pool(lambda pool: pool.submit(np.copyto, mapped[:10_000], 2).result())
+"""
+
+
+@pytest.mark.soak
+def test_a_mapped_file_of_the_script_stays_read_only_when_main_passes_it_on(mpirun, tmp_path):
+    done = mpirun.run(PASSES_A_FILE_ON, ranks=2, cwd=tmp_path)
+    assert done.status == 1 and "open its file within the function" in done.stderr, done
 
 
 def test_a_program_that_prefers_threads_shares_its_memory_with_them():
