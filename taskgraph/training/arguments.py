@@ -103,7 +103,7 @@ def length_of(name: str, data: Any) -> int:
     has_indices = getter is not torch.utils.data.Dataset.__getitem__ or hasattr(data, "__getitems__")
     if isinstance(data, dict | str) or not has_indices or not hasattr(data, "__len__"):
         raise UsageError(
-            f"{name} is a {type(data).__name__} without samples by index. Pass a map-style Dataset, or protect a loop "
+            f"{name} is a {type(data).__name__} that cannot be indexed. Pass a map-style Dataset, or protect a loop "
             "over a stream with tg.steps"
         )
     if not len(data):

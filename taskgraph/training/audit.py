@@ -10,7 +10,6 @@ The functions of an update cannot be repeated like that, so what they use is jud
 from __future__ import annotations
 
 import io
-import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
@@ -27,6 +26,7 @@ from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.gaps import Gap
+from taskgraph.system.once import shared_logger
 from taskgraph.training.batches import Indices
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
@@ -37,7 +37,7 @@ from taskgraph.training.saved import SavedTraining
 from taskgraph.training.scan import GENERATORS, Scan
 from taskgraph.training.tensors import has_no_gaps, memory_of
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _MOST_FINDINGS, _SAMPLE = 8, 256
 _DEPENDS = "the result depends on the number of ranks, and differs after a failure"
@@ -181,7 +181,7 @@ class TrainerAudit:
         trial = partial(self.trial, data, indices, number)
         self._look_at_weights(trial)
         if seeds.unseeded_generators() != self._unseeded and trial([])[0] != trial([])[0]:
-            why = "used by loss or data, so a repeated step gives another result"
+            why = "used by loss or data, so a repeated step gives a different result"
             self.add_finding("a random number generator without a seed", why, _DRAW_GLOBALLY)
         elif changes and not self.reasons:
             self._test(changes, trial)
@@ -199,7 +199,7 @@ class TrainerAudit:
         for name, copy in copies.items():
             parameters[name].data.copy_(copy)
         if moved:
-            why = f"changed by each call of loss, and so once for each micro-batch of a process: {_DEPENDS}"
+            why = f"changed by loss, which each process calls once for each of its micro-batches: {_DEPENDS}"
             self.add_finding(listed(moved), why, "Make that change in after_step")
 
     def _report_untestable(self, change: ChangedValue) -> None:
@@ -274,7 +274,7 @@ class TrainerAudit:
         if digest_of(batch) != digest_of(of_worker):
             why = "different in a worker than in the rank itself, so the result depends on workers="
             remedy = (
-                "Let a sample depend only on its index and on the global random number generators, or set workers=0"
+                "Make a sample depend only on its index and on the global random number generators, or set workers=0"
             )
             self.add_finding("a batch of data", why, remedy)
         return batch
@@ -288,7 +288,7 @@ class TrainerAudit:
             by_object.setdefault(change.path.partition(".")[0].partition("[")[0], []).append(change)
         for name, changes in by_object.items():
             if any(_is_training_state(change, shapes) for change in changes):
-                why = f"changed after a step ({changes[0].path}), and not saved: after a failure it has other values"
+                why = f"changed after a step ({changes[0].path}), and not saved: a failure would lose the change"
                 self.add_finding(name, why, "Pass it in state=")
             elif not all(change.path in self._said for change in changes):
                 self._ask(name, "after_step, after_eval or a hook")
@@ -305,8 +305,8 @@ class TrainerAudit:
             self._process.warn(
                 name,
                 f"{name} changes during training and is used by {user}, but is not saved, and each process has its "
-                f"own. Does the result depend on it? Then pass it in state=, and change it in after_step or "
-                "after_eval. If it is only output, wrap it in tg.scratch; a plain number needs a dict for either",
+                f"own copy. If the result depends on it, pass it in state=, and change it in after_step or "
+                "after_eval. If it is only output, wrap it in tg.scratch. Either way, keep a plain number in a dict",
             )
 
 

@@ -14,7 +14,7 @@ from taskgraph.checkpoints.candidates import difference
 from taskgraph.checkpoints.same_name import JobNumber, identity_of
 from taskgraph.engine.site import conclude
 from taskgraph.graph.job import GraphDefinition, Job
-from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
@@ -107,7 +107,7 @@ class TrainerDefinition(GraphDefinition):
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:
             log.warning(
-                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which had other settings. To "
+                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, whose settings differ. To "
                 "continue that one with the new settings instead, delete %(place)s/%(new)s and pass resume='require'",
                 {"new": number.name(choice.number), "old": number.name(choice.kept), "place": config.checkpoint},
             )
@@ -141,6 +141,10 @@ class TrainerDefinition(GraphDefinition):
         replica = super().replica_of(task, framework)
         replica.began, replica.read_checkpoint = self._began, self._resumer.restore
         return replica
+
+    def locate(self, boundary: Epoch) -> str:
+        """Say which step comes next at a boundary."""
+        return f"step {boundary}"
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
         """Complete the user's objects."""

@@ -57,7 +57,7 @@ def advice_on_devices(ranks: Sequence[DeviceUse]) -> list[str]:
     for group, devices in groups.items():
         if len(set(devices)) < min(len(devices), group.available):
             return [
-                f"{len(devices)} ranks on {group.host} train on {listed(sorted(set(devices)))}, although it has "
+                f"{len(devices)} ranks on {group.host} train on {listed(sorted(set(devices)))}, although the host has "
                 f"{group.available} devices. Call model.to(tg.device()) to give each rank its own"
             ]
     return []

@@ -76,8 +76,8 @@ class Handover:
         _without_state.update(self._recipe.optimizers)
         if is_main:
             log.warning(
-                "optimizer.state stays empty, because a copy for every rank would not fit into memory. To train on "
-                "with it, use checkpoint= and increase the steps of this job"
+                "optimizer.state stays empty, because a copy for every rank would not fit into memory. To continue "
+                "training with that state, use checkpoint= and increase the steps of this job"
             )
 
     def advice(self) -> list[str]:
@@ -86,8 +86,8 @@ class Handover:
         is_random = recipe.batches.seed is not None
         if is_random and recipe.model in _last_orders and _last_orders[recipe.model] == self._order():
             advice.append(
-                f"this trainer goes on from an earlier one with the same seed={recipe.seed}, so it repeats that one's "
-                "order of samples and its random numbers. Pass another seed="
+                f"this trainer continues an earlier one with the same seed={recipe.seed}, so it repeats the same "
+                "order of samples and the same random numbers. Pass a different seed="
             )
         if not _without_state.isdisjoint(recipe.optimizers):
             advice.append(

@@ -95,10 +95,10 @@ class Workers:
                 self.close()
                 if (deaths := deaths + 1) == _MOST_DEATHS:
                     raise TaskgraphError(
-                        f"the workers that load data have died {deaths} times in step {step + 1}, last with status "
+                        f"data loading workers died {deaths} times in step {step + 1}, most recently with status "
                         f"{status}. Set workers=0 to see the error in the rank itself"
                     ) from error
-                log.warning("a worker that loads data has died with status %d, and is replaced", status)
+                log.warning("a data loading worker died with status %d; starting a new one", status)
         batch, generators = self._ready.pop((step, task))
         of_python, of_numpy, of_torch = pickle.loads(generators.numpy())
         random.setstate(of_python)

@@ -99,7 +99,7 @@ def advice_on_weights(tasks: Sequence[Divisors]) -> str | None:
     for column in columns:
         if not math.isclose(min(column), max(column), rel_tol=0.01):
             return (
-                f"the loss is a mean over labels, which count {min(column):.3g} per sample in one micro-batch and "
+                f"the loss is a mean over labels, but there are {min(column):.3g} per sample in one micro-batch and "
                 f"{max(column):.3g} in another, as happens with ignored labels (-100), padding or class weights. The "
                 "gradient is then not that of the whole batch. Let loss return its weight too, as in 'return loss, "
                 "(labels != -100).sum()' or 'return loss, class_weights[labels].sum()'"

@@ -77,7 +77,7 @@ class Resumer:
         file = _File(store, manifest, template_of(replica.id, manifest.num_tasks))
         if [part.name for part in file.head.parts[:1]] != ["training"]:
             raise UsageError(
-                f"checkpoint {manifest.name} of job {manifest.job!r} is not a trainer's: use another name="
+                f"checkpoint {manifest.name} of job {manifest.job!r} was not written by a trainer: use another name="
             )
         began = beginning_in(dict(file.head.began))
         if not self._saved.is_restored:
@@ -101,7 +101,7 @@ class Resumer:
         self._settings.check_fit(dict(state.contents)["progress"]["settings"])
         self._saved.apply(state)
         if not self.applies_edits:
-            return ["keeps the saved settings, because its optimizer was already in use. To edit them, create it anew"]
+            return ["keeps the saved settings, because its optimizer was already in use. To edit them, use a new one"]
         edits = self._settings.apply_edits()
         return [f"the script's edits apply from here on: {'; '.join(edits)}"] if edits else []
 
@@ -124,8 +124,8 @@ class Resumer:
             and (names := [name for name in ("weights", "data") if getattr(began, name) != getattr(own, name)])
         ):
             notes.append(
-                f"the job of its checkpoint began with other values of the {' and the '.join(names)}. The saved "
-                "weights replace the script's, including frozen ones. If this is another case, use another name=, or "
+                f"the saved run began with other values for the {' and the '.join(names)}. The saved weights "
+                "replace the script's, including frozen ones. If this is a new experiment, use another name=, or "
                 "start from scratch with resume='never'"
             )
         for note in notes:
@@ -163,5 +163,7 @@ class Resumer:
             return buffers, {}
         row = self._first_layout._replace(tasks=manifest.num_tasks).rows()[task]
         if len(row) != len(states := values["optimizer"]):
-            raise UsageError(f"checkpoint {manifest.name} has other trained parameters: resume it with its own script")
+            raise UsageError(
+                f"checkpoint {manifest.name} has different trained parameters: resume it with the script that wrote it"
+            )
         return buffers, dict(zip(row, states, strict=True))

@@ -48,7 +48,7 @@ class InputComparison:
         described = set(filter(None, inputs.get(copy=False)))
         if len({batch for batch, _ in described}) > 1:
             if 0 in self._process.step.contexts:
-                self._report_difference("data", "the same indices give another batch")
+                self._report_difference("data", "the same indices give different batches")
         elif len(described) > 1:
             trial = partial(self._audit.trial, self._recipe.data, self._first_micro_batch(), 0, [])
             return result if (result := trial()[0]) == trial()[0] else None
@@ -56,7 +56,7 @@ class InputComparison:
 
     def _compare_results(self, ins: Any, outs: Any) -> None:
         if len(set(ins[0].get()) - {None}) > 1:
-            self._report_difference("loss", "the same batch gives another result")
+            self._report_difference("loss", "the same batch gives different results")
 
     def _report_difference(self, subject: str, evidence: str) -> None:
         remedy = (

@@ -221,7 +221,7 @@ class ScriptSettings:
                 if isinstance(rate := saved[id(group)], float) and rate != old:
                     group["lr"], is_scaled = rate * (new / old), True
         rates = _rates_of(self._objects[name])
-        return [f"training had changed the learning rate, and with the same factor it is now {rates}"] * is_scaled
+        return [f"the learning rate keeps the factor that training applied, so it is now {rates}"] * is_scaled
 
 
 def _has_settings(holder: Holder, is_of_schedule: bool) -> bool:

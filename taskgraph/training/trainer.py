@@ -16,9 +16,11 @@ from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
+from taskgraph.system.launcher import Launched
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.sampler import PassSampler
+from taskgraph.watch.console.reporter import Reporter
 
 if TYPE_CHECKING:
     from taskgraph.training.process import TrainingProcess
@@ -161,7 +163,10 @@ class Trainer(Job):
         if chosen is not None:
             batches = replace(batches, samples=chosen.length, sampler=chosen.indices)
         if not batches.steps_per_pass:
-            raise UsageError(f"drop_last=True leaves no batch of {batch_size} in {batches.samples} samples: remove it")
+            raise UsageError(
+                f"drop_last=True leaves no batch, since {batches.samples} samples are fewer than "
+                f"batch_size={batch_size}: remove it, or lower batch_size"
+            )
         self.model, self.steps_per_pass = model, batches.steps_per_pass
         self.steps = int(steps or (passes or 1) * batches.steps_per_pass)
         self.config = replace(self.config, epochs=self.steps)
@@ -263,6 +268,9 @@ class Trainer(Job):
         return OwnProgress(
             "step", epochs, self.steps, f"pass {min(epochs // self.steps_per_pass + 1, passes)} of {passes}"
         )
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return Reporter(self.config, launched, own_progress=self._own_progress, epoch_name="step")
 
     def program(self) -> JobDefinition:
         """Return the job for the engine."""

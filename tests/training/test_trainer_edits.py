@@ -117,7 +117,7 @@ def test_an_edited_rate_keeps_the_reductions_of_a_plateau(tmp_path, caplog):
         script = Script(lr, steps=4)
         plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
         script.train(tmp_path, stop_at, schedule=plateau, eval_data=DATA, metrics=lambda model, x: 1.0)
-    assert "with the same factor it is now 0.05" in caplog.text
+    assert "that training applied, so it is now 0.05" in caplog.text
     assert script.optimizer.param_groups[0]["lr"] == pytest.approx(0.025)
 
 
@@ -177,3 +177,10 @@ def test_an_optimizer_that_does_not_fit_into_memory_is_named_at_the_end_and_by_t
     assert not Script().train(None).train(None, seed=1).optimizer.state
     assert "optimizer.state stays empty" in caplog.text
     assert "starts without the state" in caplog.text
+
+
+def test_a_stop_and_a_resume_are_reported_in_steps(tmp_path, capfd):
+    Script().train(tmp_path, stop_at=4)
+    Script().train(tmp_path)
+    said = capfd.readouterr().err
+    assert "to resume at step 4" in said and "goes on at step 4" in said

@@ -54,7 +54,7 @@ def test_a_worker_that_dies_is_replaced(tmp_path, caplog):
             os.kill(os.getpid(), signal.SIGKILL)
 
     assert weights(Augmented(die_once), 2) == weights(Augmented(), 0)
-    assert "died with status -9, and is replaced" in caplog.text
+    assert "died with status -9; starting a new one" in caplog.text
 
 
 @pytest.mark.soak

@@ -358,8 +358,8 @@ def test_after_a_relaunch_a_loop_program_names_no_epoch_because_it_has_steps():
     before, after = before_and_after()
     after = dataclasses.replace(after, boundary=10)
     assert relaunch(1, after) == f"taskgraph: relaunch 1 goes on at epoch 10: {after.why}"
-    assert relaunch(1, after, "step") == "taskgraph: relaunch 1 goes on from the last saved state"
-    assert relaunch(2, before, "step") == "taskgraph: relaunch 2 starts from the beginning"
+    assert relaunch(1, after, None) == "taskgraph: relaunch 1 goes on from the last saved state"
+    assert relaunch(2, before, None) == "taskgraph: relaunch 2 starts from the beginning"
 
 
 def test_a_job_that_lost_ranks_sums_up_at_its_end():

@@ -6,6 +6,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Literal
 
 from taskgraph.config import Config
@@ -122,16 +123,16 @@ def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event
     return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text[:1000])
 
 
-def resumption(checkpoint: Name, where: str, unit: str = "epoch") -> str:
-    """Return the message for a job that resumes from a checkpoint of an earlier run."""
-    at = f" at epoch {checkpoint.boundary}," if unit == "epoch" else ""
+def resumption(checkpoint: Name, where: str, epoch_name: str | None) -> str:
+    """Return the message for a job that resumes from a checkpoint. `epoch_name` is None if users see no epochs."""
+    at = f" at {epoch_name} {checkpoint.boundary}," if epoch_name else ""
     return notice(f"the job goes on{at} from checkpoint {checkpoint} at {where}")
 
 
-def relaunch(number: int, decision: Decision, unit: str = "epoch") -> str:
+def relaunch(number: int, decision: Decision, epoch_name: str | None = "epoch") -> str:
     """Return the message for a job that was launched again, for the `number`th time."""
-    if unit == "epoch":
-        return notice(f"relaunch {number} goes on at epoch {decision.boundary}: {decision.why}")
+    if epoch_name:
+        return notice(f"relaunch {number} goes on at {epoch_name} {decision.boundary}: {decision.why}")
     how = "goes on from the last saved state" if decision.boundary else "starts from the beginning"
     return notice(f"relaunch {number} {how}")
 
@@ -197,6 +198,8 @@ class Reporter:
         Returns how far a loop program is. None: the job has epochs.
     own_progress
         Returns how far a graph is by its own count, given its finished epochs.
+    epoch_name
+        What messages call an epoch of a graph. The record of the run counts epochs in any case.
     """
 
     def __init__(
@@ -205,14 +208,15 @@ class Reporter:
         launched: Launched | None,
         step: Callable[[], JobPosition] | None = None,
         own_progress: Callable[[Epoch], OwnProgress | None] = lambda epochs: None,
+        epoch_name: str = "epoch",
     ) -> None:
         self._config = config
         self._step = step
         self._own_progress = own_progress
-        self._unit = "epoch" if step is None else "step"
+        self._epoch_name = epoch_name if step is None else None
         self._mode = _mode(config, launched)
         self._gaps: Callable[[], Sequence[str]] = tuple
-        self._progress = Progress(self._mode, name=config.name, unit=self._unit)
+        self._progress = Progress(self._mode, name=config.name, unit=self._epoch_name or "step")
 
     def position(self, epochs: Epoch) -> JobPosition:
         """Return how far the job is."""
@@ -241,7 +245,7 @@ class Reporter:
 
     def resumes(self, checkpoint: Name, where: str) -> None:
         """Print that the job resumes from a checkpoint."""
-        self._print(resumption(checkpoint, where, self._unit))
+        self._print(resumption(checkpoint, where, self._epoch_name))
         if (wanted := self._config.replay_range) is not None and wanted[1].start < checkpoint.boundary:
             self._print(
                 notice(
@@ -252,7 +256,7 @@ class Reporter:
 
     def relaunched(self, number: int, decision: Decision) -> None:
         """Print where the job resumes after it was launched again."""
-        self._print(relaunch(number, decision, self._unit))
+        self._print(relaunch(number, decision, self._epoch_name))
 
     def recovered(self, recovered: Recovered) -> None:
         """Print what was lost and where the job resumes, or which tasks have moved."""
@@ -277,8 +281,11 @@ class Reporter:
     def _resume_position(self, decision: Decision) -> JobPosition:
         """Return where a generation resumes. If a task has called ``shutdown``, only the decision knows the end."""
         if self._step is None and decision.exit_status != NO_END:
-            return JobPosition("epoch", decision.boundary, decision.boundary)
-        return self.position(decision.boundary)
+            return self._named(JobPosition("epoch", decision.boundary, decision.boundary))
+        return self._named(self.position(decision.boundary))
+
+    def _named(self, position: JobPosition) -> JobPosition:
+        return replace(position, unit=self._epoch_name or position.unit)
 
     def advise(self, text: str) -> None:
         """Print how the job could be faster, unless it shows no progress."""
@@ -287,6 +294,7 @@ class Reporter:
 
     def noticed(self, event: Event, record: Record) -> None:
         """Print that a boundary was long, or what a relaunch has cost."""
+        record = replace(record, position=self._named(record.position))
         if event.kind == "failure":
             self._print(cost_of_relaunch(event, record))
         elif self._mode != "off":
@@ -308,7 +316,7 @@ class Reporter:
     def survived(self, ledger: Ledger, position: JobPosition) -> None:
         """Print how many failures the job has survived."""
         doubt = ". The result may be wrong, because some state was not protected" if self._gaps() else ""
-        self._print(survival(ledger, position) + doubt)
+        self._print(survival(ledger, self._named(position)) + doubt)
 
     def failed(self, ending: Ending) -> None:
         """Print the traceback, and where and why the job failed."""
