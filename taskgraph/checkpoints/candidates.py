@@ -151,7 +151,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
             remedies.insert(1, "set inputs= to only the arguments that must stay the same")
         remedies.append("accept the new inputs with resume='changed'")
     raise UsageError(
-        f"{there} was written by a job with other options: {differs}. {', '.join(remedies)}, "
+        f"{there} was written by a job with different options: {differs}. {', '.join(remedies)}, "
         "or start from scratch with resume='never', which abandons the old state"
     )
 

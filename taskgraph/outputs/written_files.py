@@ -119,8 +119,9 @@ class WrittenFiles:
         if path not in self._too_large:
             self._too_large.add(path)
             log.warning(
-                "%s is larger than %d MiB, so its content is no longer saved. After a failure it is only truncated to "
-                "its saved size: open it with 'a' if tg.resuming() else 'w'",
+                "%s is larger than %d MiB, so its content is no longer saved. After a failure the file is truncated "
+                "to its saved size, but overwritten data is not restored. "
+                "Use open(path, 'a' if tg.resuming() else 'w')",
                 path,
                 MOST_BYTES >> 20,
             )

@@ -147,7 +147,8 @@ def _refuse_unknown(pairs: dict[str, str], known: set[str]) -> None:
     for name in pairs:
         if name not in known:
             raise UsageError(
-                f"unknown option {name}={pairs[name]} of a fault: use {', '.join(sorted(known))}; {_GRAMMAR}"
+                f"unknown option {name}={pairs[name]} in the fault specification: "
+                f"use {', '.join(sorted(known))}; {_GRAMMAR}"
             )
 
 

@@ -73,7 +73,7 @@ class RankLog(RankLogBase):
             task.rank = self
         if self.file is None:
             if any(self._tasks):
-                self._warn_once("the job continues without the log= option, so its log file will stay incomplete")
+                self._warn_once("the job was resumed without log=, so its log file will stay incomplete")
         elif not self._is_open:
             _prepare(self.file)
             self._is_open = True

@@ -56,9 +56,9 @@ class WorkingDirectory:
             inputs = [*edit.inputs, *(f"the environment variable {name} differs" for name in edit.environment)]
             if inputs and not edit.is_forced:
                 raise UsageError(
-                    f"the checkpoint is perhaps from a different case: {'; '.join(inputs)}, and so the loop begins in "
-                    f"the working directory {self._first}, not {first}. Give this job another name=, or continue in "
-                    "the new directory with resume='changed'"
+                    f"the checkpoint is perhaps from a different case: {'; '.join(inputs)}. It was saved with the "
+                    f"working directory {first}, but this run uses {self._first}. Give this job another name=, or "
+                    "continue in the new directory with resume='changed'"
                 )
             if first == last:
                 return

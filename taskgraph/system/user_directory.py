@@ -67,7 +67,10 @@ def make_in_user_directory(make: Callable[[Path], T], base: Path | None = None) 
                 f"{directory.parent} is full: remove files there that no process uses, or enlarge it (mount -o "
                 "remount,size=, docker --shm-size=)"
             ) from None
-    raise UsageError(f"{directory} was removed {_TRIES} times while files were created in it")
+    raise UsageError(
+        f"{directory} was removed {_TRIES} times while taskgraph was creating files in it: check whether another "
+        "process cleans it up"
+    )
 
 
 def user_files(base: Path) -> list[Path]:

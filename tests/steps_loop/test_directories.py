@@ -63,7 +63,7 @@ def test_arguments_that_lead_into_another_directory_are_another_case(tmp_path):
     script, options = write(tmp_path, entering("sys.argv[1]")), {"ranks": None, "checkpoint": "saved"}
     assert run(script, "a", env=STOPS, **options).status == 75
     refused = run(script, "b", **options)
-    assert refused.status == 1 and "begins in the working directory b, not a" in refused.stderr, refused
+    assert refused.status == 1 and "working directory a, but this run uses b" in refused.stderr, refused
     assert run(script, "b", resume="changed", **options).status == 0
     assert logs_in(tmp_path)["b"] == list("6789")
 

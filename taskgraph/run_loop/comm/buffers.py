@@ -269,8 +269,8 @@ def _dtype(datatype: Any, argument: str) -> np.dtype[Any]:
         return np.dtype(datatype)
     if not datatype.is_predefined:  # it may have gaps, or put the items into another order
         raise UsageError(
-            f"{argument} has a derived datatype that does not describe the items of its array, which a reduction "
-            "needs: omit the datatype, and pass a copy of the part, as in np.ascontiguousarray(array[:, 0])"
+            f"{argument} has a derived datatype that does not describe the items of its array, so it cannot be "
+            "reduced. Omit the datatype and pass a contiguous copy, such as np.ascontiguousarray(array[:, 0])"
         )
     from mpi4py.util.dtlib import to_numpy_dtype
 
