@@ -165,6 +165,12 @@ def children(pid: int) -> Iterator[Process]:
 
 def has_outlived_children(pid: int) -> bool:
     """Return True if a process has had children, and none of them is alive."""
+    # This is polled while ranks compute, so the usual answer must not need a scan of all processes. The kernel's list
+    # is optional and may be incomplete, and so can only show that a child lives.
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{pid}/children", "rb") as children:
+        known = (read_stat(int(child)) for child in children.read().split())
+        if any(stat is not None and stat.condition is not Condition.GONE for stat in known):
+            return False
     found = read_stat(pid)
     stats = [stat for one in all_processes() if (stat := read_stat(one.pid)) is not None and stat.parent == pid]
     had_children = bool(stats) or (found is not None and found.reaped_faults > 0)
