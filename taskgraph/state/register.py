@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import logging
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -38,6 +37,7 @@ from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.origin import imported
 from taskgraph.state.pickling import CannotCopy, dumps, loads
+from taskgraph.system.once import shared_logger
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ _GLOBAL = "the state "
 
 _placeholders: list[Gap] = []
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class Marker(Protocol):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -10,8 +9,9 @@ from typing import Any
 from taskgraph._native.objects import Seen
 from taskgraph.state.attributes import is_found_by_name
 from taskgraph.state.kind import Kind
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _REPLACEMENTS = tuple(
     f"taskgraph.{name}" for name in ("run_loop.sandbox", "run_loop.process", "run_loop.adapters", "adapters")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Collection, Container, Mapping
 from functools import partial
@@ -28,6 +29,8 @@ from taskgraph.steps_loop.other_ranks.report import ConversionReport
 from taskgraph.steps_loop.other_ranks.table import Drawn
 from taskgraph.steps_loop.variables import Variables
 from taskgraph.tasks.on_commit import make_saved_calls
+
+log = logging.getLogger(__name__)
 
 
 class OtherRanks:
@@ -150,7 +153,9 @@ class OtherRanks:
 
     def say(self) -> None:
         """Say where the epochs go on that have not been told of yet."""
-        if self._batches is not None:
+        for text in self._positions if self._meetings.rank == 0 else ():
+            say(text)
+        if self._batches is not None and self._meetings.rank == 0:
             old, new, accumulation = self._batches
             sentences = [f"the global batch size has changed from {old} to {new}"]
             if schedules := " and ".join(self._report.schedules):
@@ -158,9 +163,7 @@ class OtherRanks:
                     f"The schedule in {schedules} counts steps, so the learning rate jumps if its length is computed "
                     "from the number of batches"
                 ]
-            self._positions.append(". ".join([*sentences, how_to_keep_batch(old, new, self._new, accumulation)]))
-        for text in self._positions if self._meetings.rank == 0 else ():
-            say(text)
+            log.warning("%s", ". ".join([*sentences, how_to_keep_batch(old, new, self._new, accumulation)]))
         self._positions, self._batches = [], None
 
     def make_calls(self) -> None:
