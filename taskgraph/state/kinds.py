@@ -682,6 +682,8 @@ def kind_of(value: object) -> Kind | None:
         return None if state is None or state == {} else REDUCED  # an exception has {} once somebody has looked at it
     if consists_of_lists(value):
         return OBJECT
+    if adapter_of(type(value)).by_attributes and not is_at_module_level(type(value)):
+        return OBJECT  # its class is generated, so its own pickle would make an object of another class
     if isinstance(type(value).__reduce__, types.FunctionType) and not any(reduce_without_draws(value, 4)[2:]):
         return None  # it is made from its arguments, and has no other state
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None

@@ -6,6 +6,7 @@ this one. Read `tensors.py` first.
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from taskgraph.adapters import (
@@ -64,6 +65,19 @@ class _Generator(Kind):
         value.manual_seed(seed >> 65)
 
 
+class _TracedGraph(Kind):
+    """The graph of a module from ``torch.fx``. It is code, which the restarted program traces again."""
+
+    is_fixed = True
+
+    def content(self, value: Any) -> Any:
+        return re.sub(r" at 0x\w+", "", str(value))
+
+    def fill(self, value: Any, content: Any) -> None:
+        if content != self.content(value):
+            raise ValueError("it differs from the saved graph, and edits of a traced graph cannot be restored")
+
+
 def _growth(optimizer: Any) -> int:
     """Return the size of the moments that an optimizer has yet to make."""
     own = _MOMENTS.get(type(optimizer).__name__, 0) if type(optimizer).__module__.startswith("torch.") else 0
@@ -82,6 +96,7 @@ declare(lambda cls: cls is torch.Tensor, kind=_TENSOR, numbers=Numbers(digest_of
 declare("torch.Tensor", kind=_TENSOR, numbers=Numbers(digest_of, size_of))
 declare("torch.device", reduce=reduce_device)
 declare("torch.Generator", kind=_Generator())
+declare("torch.fx.graph.Graph", kind=_TracedGraph())
 declare("torch.utils.hooks.RemovableHandle", restored=False)  # a checkpoint may have a wrong table
 declare("torch.nn.Module", state_dict=state_of_module, by_attributes=True)
 declare(
