@@ -1,12 +1,13 @@
 """Decide whether a resumed job is verified, lacks evidence, is in doubt, or is not protected. No I/O.
 
-Rule 1: only evidence verifies a job: a repeated step that agreed with its first run, or a check that has passed.
-Rule 2: evidence belongs to the facts under which it was gathered: source, inputs, ranks and versions of libraries. If
-    one of them changes, the evidence is void.
+Rule 1: a job is verified only if each of its resumes has repeated a step that agreed with its first run. Evidence from
+    one step says nothing about a resume at another, since unsaved state may change at any time in between.
+Rule 2: so a check that has passed verifies no later resume. Its findings belong to the facts under which it ran:
+    source, inputs, ranks and versions of libraries. If one of them changes, they are void.
 Rule 3: a value that has differed in a repeated step revokes all evidence, earlier or later, since the result may
     already contain the error. Only a passed check that has set this value aside as a timer explains it.
 Rule 4: a failed check outweighs a repeated step that agreed. It has compared more steps, and whole values.
-Rule 5: neither kind of evidence covers a saved object that could not be read, so such an object prevents verification.
+Rule 5: no comparison covers an object of which a part cannot be read, so such an object prevents verification.
 """
 
 from __future__ import annotations
@@ -144,58 +145,64 @@ class ResumeEvidence:
 
     Attributes
     ----------
-    facts
-        Those of the current launch.
     agreement
-        Describes a repeated step that agreed with its first run under these facts, if there was one.
+        Describes the step that the latest resume has repeated, if it agreed with its first run apart from `doubts`.
     doubts
         The paths that have differed in a repeated step, and may be timers as well as lost state.
     check
-        The check that was made under these facts.
+        The check that was made under the facts of this launch.
     lack
         Why there is no evidence, for the case that there is none.
     unseen
         The objects that any of the resumes has restored without evidence.
+    has_uncompared_resume
+        Whether an earlier resume had no agreement.
     """
 
-    facts: Facts = field(default_factory=dict)
     agreement: str = ""
     doubts: tuple[str, ...] = ()
     check: CheckResult | None = None
     lack: str = "no step was repeated and compared after the resume"
     unseen: Unseen = field(default_factory=Unseen)
+    has_uncompared_resume: bool = False
 
-    def resumed(self, facts: Facts, check: CheckResult | None) -> ResumeEvidence:
-        """Return what is left of this evidence in a new launch, given its facts and the stored check."""
-        now = ResumeEvidence(facts, self.agreement, self.doubts, check, unseen=self.unseen)
-        if check is not None and (changed := changes(check.facts, facts)):
-            now = replace(now, check=None, lack=f"{changed} since the program was checked")
-        if self.agreement and (changed := changes(self.facts, facts)):
-            now = replace(now, agreement="", lack=f"{changed} since the job was verified")
-        return now
+    @classmethod
+    def of_resume(cls, saved: str, facts: Facts, check: CheckResult | None) -> ResumeEvidence:
+        """Return the evidence right after a resume. `saved` comes from `encode`, and is empty for the first resume."""
+        check = None if check is None or changes(check.facts, facts) else check
+        if not saved:
+            return cls(check=check)
+        _, agreement, doubts, *unseen = json.loads(saved)
+        return cls("", tuple(doubts), check, unseen=Unseen(*map(tuple, unseen)), has_uncompared_resume=not agreement)
 
     def converted(self) -> ResumeEvidence:
         """Return the evidence after a resume on another number of ranks. No check exercises that conversion."""
         has_failed = self.check is not None and self.check.verdict.assurance is Assurance.NOT_PROTECTED
         lack = "the job has resumed on another number of ranks"
-        return replace(self, agreement="", check=self.check if has_failed else None, lack=lack)
+        return replace(self, check=self.check if has_failed else None, lack=lack)
 
     def agreed(self, agreement: str) -> ResumeEvidence:
         """Return the evidence after a repeated step has agreed with its first run."""
         return replace(self, agreement=agreement)
 
-    def doubted(self, paths: Iterable[str]) -> ResumeEvidence:
+    def doubted(self, step: str, paths: Iterable[str]) -> ResumeEvidence:
         """Return the evidence after these paths have differed in a repeated step."""
-        return replace(self, doubts=_bounded((*self.doubts, *paths)))
+        agreement = f"{step} was repeated and differs only in values that the check has excluded"
+        return replace(self, agreement=agreement, doubts=_bounded((*self.doubts, *paths)))
 
     def restored(self, unseen: Unseen) -> ResumeEvidence:
         """Return the evidence after a resume has restored these objects."""
         return replace(self, unseen=self.unseen.joined(unseen))
 
     @property
+    def has_passed_check(self) -> bool:
+        """Whether the program has passed a check under the facts of this launch."""
+        return self.check is not None and self.check.verdict.assurance is Assurance.VERIFIED
+
+    @property
     def excused(self) -> tuple[str, ...]:
         """The paths and patterns that may differ, according to a check that has passed."""
-        if self.check is None or self.check.verdict.assurance is not Assurance.VERIFIED:
+        if self.check is None or not self.has_passed_check:
             return ()
         return *self.check.ignored, *self.check.timers
 
@@ -211,20 +218,12 @@ class ResumeEvidence:
             return checked
         if limited := self.unseen.verdict(self.excused):
             return limited
-        if checked is not None and checked.assurance is Assurance.VERIFIED:
-            return checked
-        if self.agreement:
-            return ResumeVerdict(Assurance.VERIFIED, self.agreement)
-        return checked or ResumeVerdict(Assurance.NOT_VERIFIED, self.lack)
+        if not self.agreement:
+            return ResumeVerdict(Assurance.NOT_VERIFIED, self.lack)
+        if self.has_uncompared_resume:
+            return ResumeVerdict(Assurance.NOT_VERIFIED, "no step was repeated and compared after an earlier resume")
+        return ResumeVerdict(Assurance.VERIFIED, self.agreement)
 
     def encode(self) -> str:
-        """Return the part that a snapshot carries to the next launch. Each launch reads the check anew."""
-        if not (self.agreement or self.doubts or any(self.unseen)):
-            return ""
-        return json.dumps([dict(self.facts) if self.agreement else {}, self.agreement, self.doubts, *self.unseen])
-
-    @classmethod
-    def decode(cls, text: str) -> ResumeEvidence:
-        """Return the evidence that `encode` has written."""
-        facts, agreement, doubts, *unseen = json.loads(text) if text else ({}, "", ())
-        return cls(facts, agreement, tuple(doubts), unseen=Unseen(*map(tuple, unseen)))
+        """Return the part that a snapshot carries to the next launch. The first field of the format is unused."""
+        return json.dumps([{}, "" if self.has_uncompared_resume else self.agreement, self.doubts, *self.unseen])

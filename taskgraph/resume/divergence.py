@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from taskgraph.protocol.paths import differing, matches
 from taskgraph.resume.clocks import is_name_of_time, times_among
-from taskgraph.state.excerpts import SAMPLED, UNREAD, Excerpt, Excerpts, changed
+from taskgraph.state.excerpts import SAMPLED, UNREAD, UNREADABLE, Excerpt, Excerpts, changed
 
 _ROUNDING_ULPS = 256
 """Reordering a sum of n terms changes it by about sqrt(n) units in the last place."""
@@ -218,7 +218,7 @@ def _following_from_rounding(found: dict[str, Agreement], first: Excerpts, secon
 def _has_computed(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumstances) -> bool:
     """Return whether the step has changed a value that both runs have, and that lost state could have altered."""
     # Beside a simulator that cannot be read, a single number is most likely the time: ``t += dt``.
-    needs_sequence = given.has_scratch or any(excerpt.form == UNREAD.form for excerpt in second.values())
+    needs_sequence = given.has_scratch or any(one.form in (UNREAD.form, UNREADABLE.form) for one in second.values())
     for path in first.keys() & second.keys():
         old, new = before.get(path), second[path]
         if not new.numbers or (old is not None and old.numbers == new.numbers):

@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 from taskgraph.state import random_state
 from taskgraph.state.packed import Packed
 
+Orders = tuple[tuple[str, tuple[str, ...]], ...]
+"""The paths of some lists, each with the names of its items."""
+
 
 class Mark(NamedTuple):
     """A loop on the way to the current step.
@@ -38,6 +41,8 @@ class Mark(NamedTuple):
         The working directory when the loop began, and now (`taskgraph.steps_loop.working_directory`). None: not known.
     lists
         The lists that the loop iterates over, each a `taskgraph.steps_loop.saved_list.SavedList` as a plain tuple.
+    orders
+        The lists of tensors as the loop began (`taskgraph.steps_loop.tensor_lists`).
     """
 
     step: int | None
@@ -53,6 +58,7 @@ class Mark(NamedTuple):
     iterator: int = 0
     directories: tuple[str, str] | None = None
     lists: tuple[tuple[Any, ...], ...] = ()
+    orders: Orders = ()
 
     def mentions(self, name: str) -> bool:
         """Return whether a file name occurs in the variables, the lists or the working directory."""

@@ -109,6 +109,12 @@ def telling_attributes(value: object) -> dict[str, object]:
     }
 
 
+def has_address(value: object) -> bool:
+    """Return whether an attribute of an object looks like a pointer that is kept as an integer."""
+    attributes = attributes_of(value).items()
+    return any(type(one) is int and one in _ADDRESSES and not _CACHES.search(name) for name, one in attributes)
+
+
 _CACHES = re.compile(r"cach|memo(?!ry)|hash|^_?pid$", re.IGNORECASE)
 _ADDRESSES = range(1 << 32, 1 << 48, 8)
 

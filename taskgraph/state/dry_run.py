@@ -28,8 +28,8 @@ from taskgraph.state.budget import BUDGET, SHARE
 from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.draws import plain_pickle, takes_part_in_saving
 from taskgraph.state.entries import Entry
-from taskgraph.state.excerpts import has_own_pickle
 from taskgraph.state.gaps import Gap
+from taskgraph.state.internals import has_own_pickle
 from taskgraph.state.isolation import Untried
 from taskgraph.state.kinds import REDUCED, reduced
 from taskgraph.state.origin import is_of_program, is_standard, own_work

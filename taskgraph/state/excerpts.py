@@ -13,17 +13,15 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import PerType, checksum_of_atoms
+from taskgraph._native.objects import checksum_of_atoms
 from taskgraph.protocol.paths import differing
-from taskgraph.protocol.verdict import Unseen
-from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
-from taskgraph.state.attributes import ATOMS, attributes_without_caches, builtin_type, named, telling_attributes
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import ATOMS, attributes_without_caches, named, telling_attributes
 from taskgraph.state.digest import checksum
+from taskgraph.state.internals import internals_of, is_foreign_compiled
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, REDUCED, SCRATCH, is_data, kind_of, size_of_data
 from taskgraph.state.origin import is_of_library, is_of_program, is_standard
-from taskgraph.state.remedies import packages_of
-from taskgraph.state.walk import STATE
 
 MOST_ELEMENTS = 128
 """About so many elements of an array count, and so many of the last items of a list."""
@@ -88,34 +86,18 @@ Excerpts = Mapping[str, Excerpt]
 """Excerpts by path."""
 
 UNREAD = Excerpt("unread")
-"""Stands for an object that may change in a step, and gives no numbers. It is scratch, or an adapter vouches for it."""
+"""Stands for a scratch object. It may change in a step, and gives no numbers."""
 UNREADABLE = Excerpt("unreadable")
-"""Stands for a saved object that gives no numbers, and for which nobody vouches."""
+"""Stands for a saved object of which a part cannot be read."""
 COPIED = Excerpt("copied")
 """Stands for such an object of a compiled class, if a resume replaces it by a copy."""
 
 
 class _Surroundings(NamedTuple):
-    """What the objects around a value say about it: two fields of `Excerpt`, and whether one is registered."""
+    """What the objects around a value say about it: two fields of `Excerpt`."""
 
     is_of_library: bool
     is_internal: bool = False
-    is_registered: bool = False
-
-
-@PerType
-def has_own_pickle(cls: type) -> bool:
-    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
-    return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
-
-
-@PerType
-def is_foreign_compiled(cls: type) -> bool:
-    """Return whether the objects of a class have compiled memory that may change, and no adapter knows its library."""
-    is_compiled = has_own_pickle(cls) and not is_standard(builtin_type(cls))
-    is_constant = issubclass(cls, ATOMS) or hasattr(cls, "__members__") or hasattr(cls, "__get__")  # enums, functions
-    is_known = packages_of(cls) & {"taskgraph", *libraries.adapted, *libraries.in_place, *libraries.compilers}
-    return is_compiled and not (is_constant or is_known)
 
 
 def stride_of(size: int, most: int) -> int:
@@ -160,47 +142,23 @@ def excerpts_of(
         with suppress(Exception), np.errstate(all="ignore"):  # a library may raise anything
             cls = type(value)
             kind = None if issubclass(cls, ATOMS) else kind_of(value)
-            excerpt, parts = _look_at(value, kind, around, enters_libraries=but is None)
+            excerpt, parts = look_at(value, kind, is_internal=around.is_internal, enters_libraries=but is None)
             if excerpt is not None and path not in found:
                 excerpt = excerpt._replace(is_of_library=around.is_of_library, is_internal=around.is_internal)
                 found[path] = excerpt._replace(digest=_digest(value, excerpt)) if digests else excerpt
                 arrays += excerpt.is_array
             if not is_standard(cls):
-                is_registered = around.is_registered or adapter_of(cls).is_given
-                around = _Surroundings(not is_of_program(cls.__module__), around.is_internal, is_registered)
+                around = _Surroundings(not is_of_program(cls.__module__), around.is_internal)
             (internal if around.is_internal else todo).extend(_counting(path, parts, around))
-            if but is None and not (excerpt and excerpt.is_array) and (parts := _internals(value, kind)):
+            if but is None and (parts := internals_of(value, kind) or ()):
                 internal.extend(_counting(path, parts, around._replace(is_internal=True)))
     if (todo or internal) and digests:
         found["further values"] = Excerpt("not reached", digest=SAMPLED)
     return found
 
 
-def unseen_among(excerpts: Excerpts) -> Unseen:
-    """Return the saved objects of which some excerpts show nothing."""
-    unread = [path for path, one in excerpts.items() if one.form in (UNREADABLE.form, COPIED.form)]
-    copies = [path for path in unread if excerpts[path].form == COPIED.form]
-    return Unseen().joined(Unseen(unread, copies if len(copies) > 1 else ()))
-
-
 def _counting(path: str, parts: Parts, around: _Surroundings) -> Iterator[tuple[str, object, _Surroundings]]:
     return ((path + label, one, around) for label, one in parts if _may_count(one, around.is_of_library))
-
-
-def _internals(value: Any, kind: Kind | None) -> Parts:
-    """Return what lies within a table, or an object with its own pickle or with a registration of the program."""
-    cls = type(value)
-    if issubclass(cls, ATOMS) or kind is SCRATCH:
-        return ()
-    if (adapter := adapter_of(cls)).is_given:
-        return named(telling_attributes(value)) if registered_by_program(cls) else ()
-    if adapter.data_parts is not None:
-        return [("(data)", adapter.data_parts(value))]
-    if kind not in (None, REDUCED) or not has_own_pickle(cls):
-        return ()
-    if kind is REDUCED and not (is_standard(builtin_type(cls)) or is_foreign_compiled(cls)):
-        return [(STATE, kind.content(value))]
-    return named(telling_attributes(value))
 
 
 def _may_count(value: Any, in_library: bool) -> bool:
@@ -211,8 +169,8 @@ def _may_count(value: Any, in_library: bool) -> bool:
     return not (is_empty or value is None or type(value) in (bool, str))
 
 
-def _look_at(
-    value: Any, kind: Kind | None, around: _Surroundings, *, enters_libraries: bool
+def look_at(
+    value: Any, kind: Kind | None, *, is_internal: bool, enters_libraries: bool = True
 ) -> tuple[Excerpt | None, Parts]:
     """Return the excerpt of an object itself, and the objects that it refers to."""
     cls = type(value)
@@ -222,20 +180,21 @@ def _look_at(
     is_handle = kind is SCRATCH and adapter.is_given and adapter.reduce is None  # such as a communicator
     if is_handle or is_of_library(value):
         return None, ()
-    if kind is SCRATCH or adapter.is_whole:
+    if kind is SCRATCH:
         return UNREAD, ()
+    if adapter.is_whole:
+        return UNREADABLE, ()
     if adapter.is_given:
         state = adapter.named_state(value) if adapter.named_state and enters_libraries else None
-        if registered_by_program(cls) and not any(map(_is_readable, (state or {}).values())):
-            return UNREADABLE, ()
-        return None if state else UNREAD, named(state or {})
+        readable = {name: one for name, one in (state or {}).items() if _is_readable(one)}
+        return None if state and len(readable) == len(state) else UNREADABLE, named(readable)
     if isinstance(value, np.ndarray):
         plain = np.asarray(value)
         fields = [(f"[{name!r}]", plain[name]) for name in plain.dtype.names or ()]
         return _of_array(plain), fields
     if is_data(value) or hasattr(cls, "__dlpack__"):
         return _of_data(value, kind or Kind()), () if kind is None else kind.parts(value)
-    if kind in (None, REDUCED) and is_foreign_compiled(cls) and not around.is_registered:
+    if kind in (None, REDUCED) and is_foreign_compiled(cls):
         return COPIED if kind is None else UNREADABLE, ()
     if kind is None:
         return None, ()
@@ -247,7 +206,7 @@ def _look_at(
         return Excerpt(len(value)), islice(kind.parts(value), _MOST_ENTRIES)
     if not (enters_libraries or is_of_program(cls.__module__) or cls.__module__ == "types"):
         return None, ()
-    attributes = telling_attributes if around.is_internal else attributes_without_caches
+    attributes = telling_attributes if is_internal else attributes_without_caches
     return None, named(attributes(value)) if kind is OBJECT else kind.parts(value)
 
 
@@ -267,7 +226,9 @@ def excerpt_of_data(value: Any, most_digested: int) -> Excerpt | None:
 def _of_atom(value: Any) -> Excerpt | None:
     if isinstance(value, int | float | complex | np.number) and (excerpt := _of_array(np.asarray(value))):
         return excerpt._replace(is_array=False)
-    return Excerpt(checksum(value)) if isinstance(value, str | bytes | None) and _is_readable(value) else None
+    if isinstance(value, bytes):
+        return Excerpt(checksum(np.frombuffer(value, np.uint8)))
+    return Excerpt(checksum(value)) if isinstance(value, int | str | range | np.generic | None) else None
 
 
 def _of_sequence(value: Any) -> tuple[Excerpt, Parts]:
@@ -298,7 +259,7 @@ def _of_data(value: Any, kind: Kind) -> Excerpt | None:
     if kind.is_on_device(value):
         some = kind.some_elements(value, MOST_ELEMENTS)
         excerpt = None if some is None else _of_array(some.array, some.element)
-        return excerpt and excerpt._replace(is_on_device=True)
+        return excerpt._replace(is_on_device=True) if excerpt else UNREADABLE
     size = size_of_data(value) if is_data(value) else value.nbytes
     if size > _MOST_COPIED:
         return UNREADABLE if adapter_of(type(value)).data_parts is None else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import struct
 from collections.abc import Iterator
 
 import numpy as np
@@ -11,23 +10,20 @@ from numpy.lib.array_utils import byte_bounds
 
 from taskgraph._native.objects import PerType
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
-from taskgraph.state.attributes import ATOMS, attributes_of, slots_of
+from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.gaps import Gap
+from taskgraph.state.internals import compiled_bytes
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, can_be_pickled, reduced
 from taskgraph.state.pointers import addresses_in
 from taskgraph.state.remedies import how_to_mend, how_to_save, top_object, without_swig
 from taskgraph.state.snapshot import Found
 
-_WORD = struct.calcsize("P")
-
 
 @PerType
 def _has_memory(cls: type) -> bool:
-    """Return whether the objects of a class contain more than their attributes. Pickle tells it in the same way."""
-    words = len(slots_of(cls)) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)
-    is_larger = cls.__basicsize__ > object.__basicsize__ + _WORD * words
-    return is_larger and not issubclass(cls, ATOMS) and adapter_of(cls) == Adapter()
+    """Return whether the objects of a class contain more than their attributes, and no adapter knows what."""
+    return compiled_bytes(cls) > 0 and not issubclass(cls, ATOMS) and adapter_of(cls) == Adapter()
 
 
 def is_opaque(value: object, kind: Kind) -> bool:

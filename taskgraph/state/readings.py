@@ -22,7 +22,8 @@ from taskgraph.state.attributes import ATOMS, named, telling_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.draws import STREAMS
 from taskgraph.state.entries import Entry
-from taskgraph.state.excerpts import MOST_DIGESTED, excerpt_of_data, is_foreign_compiled
+from taskgraph.state.excerpts import MOST_DIGESTED, excerpt_of_data
+from taskgraph.state.internals import is_foreign_compiled
 from taskgraph.state.kind import Parts
 from taskgraph.state.kinds import is_data
 from taskgraph.state.origin import is_standard

@@ -21,7 +21,6 @@ from taskgraph.ids import Epoch
 from taskgraph.protocol.verdict import Facts, Unseen
 from taskgraph.rank.exit import flush_files
 from taskgraph.state.digest import checksum
-from taskgraph.state.excerpts import unseen_among
 from taskgraph.state.gaps import GAPS
 from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.engine import Engine
@@ -43,7 +42,7 @@ class CheckedRank:
         """Record a loop that has reached a step, with what its samples do not show."""
         if point == "state" and self._recorder.is_recording:
             excerpts = subject.excerpts()
-            self._unseen = self._unseen.joined(unseen_among(excerpts))
+            self._unseen = self._unseen.joined(subject.unseen())
             self._internals |= {path: checksum(one) for path, one in excerpts.items() if one.is_internal}
         self._recorder(point, subject)
 

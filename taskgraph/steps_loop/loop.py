@@ -23,12 +23,13 @@ from taskgraph.outputs.relocation import Relocation, moved_back
 from taskgraph.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import NextStep
+from taskgraph.protocol.verdict import Unseen
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.clocks import is_name_of_time, is_reading, times_among
 from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.edits import Merge, Start, text_of
 from taskgraph.resume.last_item import is_same_item
-from taskgraph.resume.marks import Mark
+from taskgraph.resume.marks import Mark, Orders
 from taskgraph.snapshots.samples import Sample
 from taskgraph.state import random_state, seeds
 from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
@@ -42,6 +43,7 @@ from taskgraph.steps_loop.id_tables import without_addresses
 from taskgraph.steps_loop.items import SAME_ITEMS, Items
 from taskgraph.steps_loop.same_items import record_lists, restore_length, restore_lists
 from taskgraph.steps_loop.session import Session
+from taskgraph.steps_loop.tensor_lists import orders_of, restore_orders
 from taskgraph.steps_loop.variables import Variables
 from taskgraph.steps_loop.working_directory import WorkingDirectory
 from taskgraph.system.once import shared_logger
@@ -105,6 +107,7 @@ class Loop:
         self._has_inner = self._is_over = False
         self._start, self._start_of_items = b"", 0
         self._lists: tuple[tuple[Any, ...], ...] = ()
+        self._orders: Orders = ()
         self._moves: Mapping[str, str] = {}
         self._checks_step = False  # whether the next step is noted for `_snapshot`, or else compared
         self._snapshot: int | None = None
@@ -249,7 +252,7 @@ class Loop:
             items = self._resume(mark)
             has_inner = self.is_nest = mark.has_inner or self._place < len(saved.marks)
             if self._place == len(saved.marks):
-                self._checks_step = session.arrive(self._state.excerpts)
+                self._checks_step = session.arrive(self._state.excerpts, self._state.unseen)
                 self._directory.settle()
             if items is not None and (has_inner or not is_large or not mark.state.pickled):
                 session.marks[self._place] = self._frozen() if mark.state.pickled else self._as_made()
@@ -271,6 +274,10 @@ class Loop:
             iterator = self._items.as_state()
             self._start_of_items = 0 if iterator is None else self._items.checksum_of_start()
             self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)
+            mark, edit = self._saved_mark(), session.state.edit
+            if mark and restore_orders(self._state, mark.orders, is_edited=edit is not None and edit.is_edited):
+                self._state = Variables(self._frame, self._keep, self._scratch, iterator, self._owners)  # new paths
+            self._orders = orders_of(self._state)
             nbytes, shared = _sizes(self._take().state)  # what cannot be kept is refused before the first step
             if saved is None and not self._place:
                 growth = self._state.growth()
@@ -281,6 +288,12 @@ class Loop:
                 note_gap(gap)
         return nbytes
 
+    def _saved_mark(self) -> Mark | None:
+        """Return the mark of this loop in the state that is being restored, if there is one."""
+        saved = self._session.saved
+        marks = () if saved is None else (*saved.marks, saved.next_step)[self._place :]
+        return marks[0] if marks and marks[0] is not None and marks[0].loop == self._name else None
+
     def _warn_of_many(self) -> None:
         runs = [one for one in self._session.marks[-10 * _MANY :] if one is not None and one.loop == self._name]
         is_much = len(runs) > 1 and sum(one.state.nbytes for one in runs) >= _MUCH
@@ -290,8 +303,7 @@ class Loop:
     def _settle_items(self) -> None:
         """Give the loop the items of its mark, if it has one, and record them. The ranks then compare their number."""
         session, items = self._session, self._items
-        marks = () if session.saved is None else (*session.saved.marks, session.saved.next_step)[self._place :]
-        if marks and (mark := marks[0]) is not None and mark.loop == self._name:
+        if (mark := self._saved_mark()) is not None:
             run = session.resumption(self._moves)
             items.moves_back = [Relocation(move.new, move.old).copy for move in run.moves]
             if mark.lists and items.lists() and session.other_ranks is None:
@@ -470,7 +482,11 @@ class Loop:
         iterator = self._start_of_items if state.pickled and self._state.iterator is not None else 0
         mark = Mark(step, self.count.steps, state, random, self._name, self._start, {}, place, self._has_inner)
         return mark._replace(
-            last_item=self._items.last, iterator=iterator, directories=self._directory.take(), lists=self._lists
+            last_item=self._items.last,
+            iterator=iterator,
+            directories=self._directory.take(),
+            lists=self._lists,
+            orders=self._orders,
         )
 
     def gaps_of(self, error: UsageError) -> list[Gap]:
@@ -536,6 +552,10 @@ class Loop:
         """Return some numbers of each value, also from within the objects that are a single sample."""
         with moved_back(self._state, self._moves):
             return self._state.excerpts()
+
+    def unseen(self) -> Unseen:
+        """Return the objects that cannot be read."""
+        return self._state.unseen()
 
     def copy(self) -> int:
         """Copy the state, and return its size in bytes."""

@@ -19,8 +19,8 @@ from taskgraph.resume.clocks import is_name_of_time
 from taskgraph.state.adapter import full_name, registered_by_program
 from taskgraph.state.attributes import named, telling_attributes
 from taskgraph.state.entries import Entry, Slot
-from taskgraph.state.excerpts import has_own_pickle
 from taskgraph.state.gaps import Gap
+from taskgraph.state.internals import has_own_pickle
 from taskgraph.state.kinds import REDUCED, SCRATCH
 from taskgraph.state.readings import Reading, digest_of_saved, readings_of
 from taskgraph.state.remedies import how_to_register

@@ -125,7 +125,7 @@ class RepeatedStep:
         spent_s, self._spent_s = self._spent_s, 0.0
         return spent_s
 
-    def resumed(self, snapshot: int, restored: Excerpts) -> bool:
+    def resumed(self, snapshot: int, restored: Callable[[], Excerpts]) -> bool:
         """Look for the notes of the snapshot that has been restored. Return whether the next step is compared."""
         if self.notes is None or self._attempt is None or not self._attempt.number:
             return False
@@ -134,7 +134,7 @@ class RepeatedStep:
         is_paused = replace(self._attempt, number=self._attempt.number - 1).is_paused
         has_note, was_paused = self._meetings.meet("at the notes", note is not None, is_paused)
         if has_note:
-            self._before = restored
+            self._before = restored()
         elif not was_paused:
             self._say(f"{_NOT_COMPARED}: no step after the snapshot had finished, or its values are lost")
         return bool(has_note)
@@ -168,7 +168,7 @@ class RepeatedStep:
                     f"{step} was repeated and gave different values for {names}. The cause may be a clock, a cache, "
                     "uninitialized memory or amplified rounding errors, but state may also have been lost"
                 )
-                verification.doubted(own.paths if own.agreement is Agreement.DOUBTFUL else ())
+                verification.doubted(step, own.paths if own.agreement is Agreement.DOUBTFUL else ())
             case Agreement.DIFFERENT:
                 self._warn(f"NOT PROTECTED: {step} was repeated and gave different values for {names}. {_ADVICE}")
                 return names

@@ -6,7 +6,6 @@ the event to the state machine, and carries out the actions with the engine, the
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import time
@@ -35,6 +34,7 @@ from taskgraph.protocol.steps_actions import LocalView, NextStep, StepsAction
 from taskgraph.protocol.steps_member import AT_THE_END, StepsMember, StepsOptions
 from taskgraph.protocol.stopping import Unrestorable
 from taskgraph.protocol.summary import Summary
+from taskgraph.protocol.verdict import Unseen
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.record.activity import counts_as
 from taskgraph.resume.divergence import Circumstances
@@ -43,7 +43,7 @@ from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState
 from taskgraph.snapshots.definition import Conclude, JobDefinition, JoinedRanks
 from taskgraph.state import directories, large_state, seeds
-from taskgraph.state.excerpts import Excerpts, unseen_among
+from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import note_gap
 from taskgraph.steps_loop.checking import CheckedRank
 from taskgraph.steps_loop.engine import Backup, Engine, JobOver
@@ -61,6 +61,7 @@ from taskgraph.steps_loop.watched import WatchedProgram
 from taskgraph.steps_loop.writers import wait_for_writers
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.invocation import moves_since
+from taskgraph.system.once import shared_logger
 from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.tasks.framework import LARGE_STATE, Stored
@@ -73,7 +74,7 @@ _STALE = (
     "precedence: %s. To use a new value, list its name in scratch="
 )
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 @dataclass(slots=True)
@@ -226,7 +227,7 @@ class Session:
         """Report that a loop has made all its steps. Return its mark if that was saved, and is still current."""
         return self._react(self.member.loop_ends(place, step, self._observe()), take)
 
-    def arrive(self, excerpts: Callable[[], Excerpts]) -> bool:
+    def arrive(self, excerpts: Callable[[], Excerpts], unseen: Callable[[], Unseen]) -> bool:
         """Report that the program has reached the step of the saved state. Return whether that step is compared."""
         assert self.saved is not None
         saved, progress, edit = with_moved_files(self.saved, self._moves), self.progress, self.state.edit
@@ -258,9 +259,9 @@ class Session:
         if self._checked is not None:
             self._checked.begin()
         with self._in_engine():
-            restored = excerpts()
-            self.verification.resumed(saved.evidence, unseen_among(restored), is_converted=self.other_ranks is not None)
-            return has_worked and self.other_ranks is None and self.repeated.resumed(saved.time, restored)
+            is_converted = self.other_ranks is not None
+            self.verification.resumed(saved.evidence, unseen(), is_converted=is_converted, has_worked=has_worked)
+            return has_worked and not is_converted and self.repeated.resumed(saved.time, excerpts)
 
     def on_commit(self, function: Callable[..., object], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> None:
         """Call a function when the current step can no longer be undone, unless an earlier run has asked for that."""

@@ -19,6 +19,7 @@ import numpy as np
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.protocol.paths import differing
+from taskgraph.protocol.verdict import Unseen
 from taskgraph.state import holdings
 from taskgraph.state.adapter import libraries, load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of, is_found_by_name
@@ -32,9 +33,10 @@ from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.enclosed import Enclosed
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
-from taskgraph.state.excerpts import Excerpts, excerpts_of, is_foreign_compiled
+from taskgraph.state.excerpts import Excerpts, excerpts_of
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.globals import Globals
+from taskgraph.state.internals import is_foreign_compiled
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.origin import is_of_library, is_of_program
@@ -44,6 +46,7 @@ from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
 from taskgraph.state.readings import digests_of_copies
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.snapshot import Found, LoopState, SavedState, content_at
+from taskgraph.state.unseen import unseen_in
 from taskgraph.state.walk import Among, Refused, Rules, Unkeepable, walk
 from taskgraph.steps_loop.id_tables import IdTables
 from taskgraph.steps_loop.left_out import places_kept, without_place
@@ -340,6 +343,14 @@ class Variables(LoopState):
         changed = differing(before, self._copies(), only_common=True) if before else ()
         return excerpts | {path: excerpts[path]._replace(has_changed=True) for path in changed if path in excerpts}
 
+    @without_collections()
+    def unseen(self) -> Unseen:
+        """Return the objects that cannot be read. All ranks call this, since it calls ``save=``.
+
+        Of a library's global state nothing is known but what its registration returns.
+        """
+        return unseen_in({one.path: one.value for one in self._roots()}).joined(Unseen(list(libraries.globals)))
+
     def watch_step(self) -> None:
         """Let the next `excerpts` show which compiled objects have changed from now on."""
         self._copies_before = self._copies()
@@ -391,6 +402,11 @@ class Variables(LoopState):
     def paths(self) -> Mapping[int, str]:
         """The paths of the objects that are restored in place, by id."""
         return self._all_paths()
+
+    def paths_avoiding(self, skipped: Container[int]) -> dict[int, str]:
+        """Return the shortest paths that do not lead through the objects with some ids, by id."""
+        roots = {path: one.value for path, one in self._slots().items()}
+        return {id(value): path for path, value, _ in walk(roots, Rules(refuses=False), known=Among(skipped))}
 
     def pickle(self, value: object, most_bytes: int) -> Packed:
         """Return a copy of a value that may refer to these objects. It is empty if there is none of this size."""

@@ -77,19 +77,21 @@ class Verification:
         """The paths and patterns that may differ in a repeated step."""
         return self._evidence.excused
 
-    def resumed(self, saved: str, unseen: Unseen, *, is_converted: bool) -> None:
-        """Take over the evidence of a snapshot, as far as it holds under the facts of this launch."""
+    def resumed(self, saved: str, unseen: Unseen, *, is_converted: bool, has_worked: bool) -> None:
+        """Take over the evidence of a snapshot. If that `has_worked`, it contains the results of steps."""
         _, check = self._meetings.highest(*self._stored_check(self.config))
-        evidence = ResumeEvidence.decode(saved).resumed(self.facts(), CheckResult.decode(check)).restored(unseen)
+        evidence = ResumeEvidence.of_resume(saved, self.facts(), CheckResult.decode(check)).restored(unseen)
         self._update(evidence.converted() if is_converted else evidence)
+        if not has_worked:  # nothing can have been lost, so later resumes need not know of this one
+            self.encoded = saved
 
     def agreed(self, agreement: str) -> None:
         """Note that a repeated step has agreed with its first run."""
         self._update(self._evidence.agreed(agreement))
 
-    def doubted(self, paths: Iterable[str]) -> None:
+    def doubted(self, step: str, paths: Iterable[str]) -> None:
         """Note the values of this rank that have differed in a repeated step."""
-        self._update(self._evidence.doubted(paths))
+        self._update(self._evidence.doubted(step, paths))
 
     def lacks(self, why: str) -> None:
         """Note why a repeated step is no evidence."""
@@ -99,11 +101,13 @@ class Verification:
         """Return the verdict for the user, or None if the job has not resumed."""
         if self._verdict is None:
             return None
+        if self._verdict.assurance not in (Assurance.NOT_VERIFIED, Assurance.IN_DOUBT):
+            return str(self._verdict)
         if self._verdict == self._evidence.unseen.verdict(self.excused):  # a check would only say the same
             return f"{self._verdict}. Compare the result with that of an uninterrupted run"
-        if self._verdict.assurance in (Assurance.NOT_VERIFIED, Assurance.IN_DOUBT):
-            return f"{self._verdict}. To verify the program, run: {check_line(self.config)}"
-        return str(self._verdict)
+        if self._verdict.assurance is Assurance.NOT_VERIFIED and self._evidence.has_passed_check:
+            return f"{self._verdict}. The program has passed a check, but that covers only its first steps"
+        return f"{self._verdict}. To check the program, run: {check_line(self.config)}"
 
     def _update(self, evidence: ResumeEvidence) -> None:
         self._evidence, self.encoded = evidence, evidence.encode()

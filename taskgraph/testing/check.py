@@ -191,7 +191,8 @@ class Findings:
 
 def _reservation(first: CheckRecord, resumed: CheckRecord, ignore: Sequence[str]) -> ResumeVerdict | None:
     ranks = zip(first.internals, resumed.internals, strict=False)
-    paths = {path: None for pair in ranks for path in differing(*pair, only_common=True) if not matches(path, ignore)}
+    excused = *ignore, *first.timers()
+    paths = {path: None for pair in ranks for path in differing(*pair, only_common=True) if not matches(path, excused)}
     if paths:
         return ResumeVerdict(Assurance.IN_DOUBT, f"a resume changes {listed(paths)}, which may be state or a cache")
     return first.unseen.verdict(ignore)

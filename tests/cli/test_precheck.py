@@ -12,6 +12,7 @@ import pytest
 from test_check import GRAPH
 
 from tests.scripts import LIMIT_S, files_in, run, start, write
+from tests.steps_loop.test_repeated_step import SELDOM
 
 WALK = """
     import ctypes
@@ -24,6 +25,10 @@ WALK = """
         print(step, u[0], file=log, flush=True)
     say(u.sum())
 """
+ONLY_CHECKED = (
+    "not verified: no step was repeated and compared after the resume. "
+    "The program has passed a check, but that covers only its first steps"
+)
 CHECKING = "checking that the program can be resumed"
 
 
@@ -55,7 +60,7 @@ def test_the_verdict_is_remembered_for_the_requeue_and_the_check_leaves_no_trace
     assert "taskgraph: verified: the program has passed a check of 10 steps" in first.stderr, first
     second = run(script, flags=flags)
     assert (second.status, CHECKING in second.stderr) == (0, False), second
-    assert last_line(second).startswith("verified: the program has passed a check")
+    assert last_line(second) == ONLY_CHECKED
     assert [line.split()[0] for line in (tmp_path / "log1").read_text().splitlines()] == list(map(str, range(30)))
     for command in ("list", "verify"):
         listing = taskgraph(tmp_path, "checkpoint", command, "saved")
@@ -89,15 +94,16 @@ def test_an_unfinished_run_is_not_checked_and_its_last_line_has_a_command_that_v
     assert run(script, ranks=1).status == 75
     second = run(script, ranks=1, flags=["--check"])
     assert (second.status, CHECKING in second.stderr, "unfinished run" in second.stderr) == (75, False, True), second
-    verdict, _, command = last_line(second).partition(". To verify the program, run: taskgraph ")
+    verdict, _, command = last_line(second).partition(". To check the program, run: taskgraph ")
     assert verdict == "not verified: no step was repeated and compared after the resume", second
     assert taskgraph(tmp_path, *shlex.split(command)).returncode == 0
-    assert last_line(run(script, ranks=1)).startswith("verified: the program has passed a check")
+    assert last_line(run(script, ranks=1)) == ONLY_CHECKED
 
 
 @pytest.mark.soak
 def test_a_timer_that_the_check_ignores_does_not_revoke_its_verdict_in_a_job_without_checkpoints(tmp_path):
-    script = walk(tmp_path, "began = time.time(); step == 25 and die_once(rank=0); lag = time.time() - began; lag")
+    step = "began = time.time(); step == 25 and die_once(rank=0); lag = time.time() - began; lag"
+    script = write(tmp_path, SELDOM + WALK.replace("EXTRA", step).replace("OPTIONS", ""))
     done = run(script, ranks=1, flags=["--check-ignore", "lag"])
     assert (done.status, last_line(done).partition(":")[0]) == (0, "verified"), done
 

@@ -1,4 +1,4 @@
-"""A resumed job is verified only by evidence, and only for the facts under which that was gathered."""
+"""A resumed job is verified only if each of its resumes has evidence of its own."""
 
 from __future__ import annotations
 
@@ -25,61 +25,57 @@ LAUNCHES = st.lists(st.tuples(FACTS, st.none() | CHECKS, st.none() | st.just(Tru
 
 
 def after(launches):
-    evidence = ResumeEvidence()
+    saved = ""
     for facts, check, step in launches:
-        stored = check and CheckResult.decode(check.encode())
-        evidence = ResumeEvidence.decode(evidence.encode()).resumed(facts, stored)
+        evidence = ResumeEvidence.of_resume(saved, facts, check and CheckResult.decode(check.encode()))
         if step is not None:
-            evidence = evidence.agreed("by a step") if step is True else evidence.doubted([step])
+            evidence = evidence.agreed("by a step") if step is True else evidence.doubted("a step", [step])
+        saved = evidence.encode()
     return evidence
 
 
 @given(LAUNCHES)
-def test_a_job_is_verified_exactly_if_it_has_current_evidence_and_no_unexplained_difference(launches):
+def test_a_job_is_verified_exactly_if_each_resume_was_compared_and_no_difference_is_unexplained(launches):
     facts, check, _ = launches[-1]
     checked = check.verdict.assurance if check is not None and check.facts == facts else None
-    changes = [at for at, launch in enumerate(launches) if launch[0] != facts]
-    has_agreed = any(step is True for _, _, step in launches[max(changes, default=-1) + 1 :])
     excused = check.ignored if checked is Assurance.VERIFIED else ()
     has_doubt = any(isinstance(step, str) and not matches(step, excused) for _, _, step in launches)
     has_doubt = has_doubt or checked is Assurance.IN_DOUBT
 
     assurance = after(launches).verdict.assurance
     assert (assurance is Assurance.NOT_PROTECTED) == (checked is Assurance.NOT_PROTECTED)
-    has_evidence = checked is Assurance.VERIFIED or (has_agreed and checked is not Assurance.NOT_PROTECTED)
+    has_evidence = all(step is not None for _, _, step in launches) and checked is not Assurance.NOT_PROTECTED
     assert (assurance is Assurance.VERIFIED) == (has_evidence and not has_doubt)
     assert (assurance is Assurance.IN_DOUBT) == (has_doubt and checked is not Assurance.NOT_PROTECTED)
 
 
-@given(LAUNCHES, FACTS)
-def test_an_unread_object_prevents_verification_in_later_launches_too_unless_a_check_ignores_it(launches, facts):
-    saved = replace(after(launches), doubts=()).restored(Unseen(["solver"])).encode()
+@given(FACTS)
+def test_an_unread_object_prevents_verification_in_later_launches_too_unless_a_check_ignores_it(facts):
+    saved = after([(facts, None, True)]).restored(Unseen(["solver"])).encode()
     passed = CheckResult(ResumeVerdict(Assurance.VERIFIED, "by the check"), facts)
-    evidence = ResumeEvidence.decode(saved).resumed(facts, passed).agreed("by a step")
-    assert str(evidence.verdict).startswith("not verified: taskgraph cannot read solver")
-    assert evidence.resumed(facts, replace(passed, ignored=("solver",))).verdict == passed.verdict
+    plain, ignoring = (
+        ResumeEvidence.of_resume(saved, facts, check).agreed("by a step").verdict
+        for check in (passed, replace(passed, ignored=("solver",)))
+    )
+    assert str(plain).startswith("not verified: taskgraph cannot read solver")
+    assert str(ignoring) == "verified: by a step"
 
 
 def test_the_evidence_and_the_failed_check_of_an_earlier_release_keep_their_meaning():
-    assert str(ResumeEvidence.decode('[{}, "by a step", []]').verdict) == "verified: by a step"
+    evidence = ResumeEvidence.of_resume('[{"the number of ranks": "2"}, "by a step", []]', {}, None)
+    assert str(evidence.agreed("by another").verdict) == "verified: by another"
     stored = '{"verdict": [2, "lost"], "facts": {}, "ignored": [], "timers": [], "short_budget_s": null}'
     assert str(CheckResult.decode(stored).verdict) == "NOT PROTECTED: lost"
 
 
 @given(LAUNCHES)
 def test_no_earlier_evidence_verifies_a_resume_on_another_number_of_ranks(launches):
-    assert after(launches).converted().verdict.assurance is not Assurance.VERIFIED
-
-
-@given(FACTS, st.sampled_from(NAMES))
-def test_a_revoked_verdict_names_what_has_changed(facts, name):
-    verdict = after([(facts, None, True), (facts | {name: "3"}, None, None)]).verdict
-    assert str(verdict) == f"not verified: {name} has changed since the job was verified"
+    assert after([*launches, ({}, None, None)]).converted().verdict.assurance is not Assurance.VERIFIED
 
 
 def test_a_snapshot_carries_a_bounded_number_of_doubts_and_forgets_none_by_that():
     passed = CheckResult(ResumeVerdict(Assurance.VERIFIED, "by the check"), {}, ("took*",))
-    evidence = ResumeEvidence(check=passed).doubted([*(f"took{number}" for number in range(5000)), "u"])
+    evidence = ResumeEvidence(check=passed).doubted("a step", [*(f"took{number}" for number in range(5000)), "u"])
     assert len(evidence.encode()) < 5000
     assert evidence.verdict.assurance is Assurance.IN_DOUBT
 

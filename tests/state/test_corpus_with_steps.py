@@ -54,3 +54,4 @@ def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path
     assert second.status == 0, second.stderr
     assert re.search("was repeated|changed no numbers", second.stderr), second.stderr
     assert "NOT PROTECTED" not in second.stderr, second.stderr
+    assert "in doubt" not in second.stderr or "np.empty" in program.read_text(encoding="utf-8"), second.stderr

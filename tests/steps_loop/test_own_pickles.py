@@ -6,8 +6,9 @@ import re
 
 import pytest
 
+from taskgraph.protocol.verdict import Unseen
 from taskgraph.resume.divergence import Agreement, Circumstances, compare
-from taskgraph.state.excerpts import COPIED, unseen_among
+from taskgraph.state.excerpts import COPIED
 from tests.scripts import run, stopped_and_resumed, write
 from tests.steps_loop.test_early_warnings import ENV, gaps_in
 from tests.steps_loop.test_repeated_step import SELDOM, verdicts
@@ -166,6 +167,6 @@ def test_a_check_has_the_same_reservations(tmp_path, source, said):
 
 def test_compiled_copies_are_in_doubt_and_one_that_has_stopped_changing_is_lost():
     restored, changed = {"field": COPIED, "energy": COPIED}, COPIED._replace(has_changed=True)
-    assert re.match(r"not verified, and in doubt: .* field, energy", str(unseen_among(restored).verdict(())))
+    assert re.match(r"not verified, and in doubt: .* field, energy", str(Unseen(copies=list(restored)).verdict(())))
     outcome = compare(restored, dict.fromkeys(restored, changed), restored | {"field": changed}, Circumstances())
     assert outcome == (Agreement.DIFFERENT, ("energy",))

@@ -40,7 +40,8 @@ def verdicts(done):
 
 
 def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
-    done = run(with_library(tmp_path, SELDOM + MOMENTUM), env=ENV)
+    readable = MOMENTUM.replace("learn.Momentum())", "momentum := learn.Momentum()); del momentum.lock")
+    done = run(with_library(tmp_path, SELDOM + readable), env=ENV)
     assert verdicts(done) == [f"{start}step 4 was repeated and gave the same values" for start in ("", "verified: ")]
     assert done.stderr.splitlines()[-1].startswith("taskgraph: verified")
 
@@ -99,16 +100,15 @@ def test_a_stop_repeats_no_step_so_its_resume_is_not_verified(tmp_path):
     first, second = stopped_and_resumed(write(tmp_path, source), ranks=2)
     assert ((first.stdout + second.stdout).split(), "verified" in first.stderr) == (list("012345"), False)
     assert verdicts(second) == [
-        "not verified: no step was repeated and compared after the resume. To verify the program, run: "
+        "not verified: no step was repeated and compared after the resume. To check the program, run: "
         f"taskgraph check -n 2 --checkpoint saved {tmp_path}/script.py"
     ]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("changed", [None, "script.py", "rate"])
-def test_a_verdict_lasts_across_a_stop_unless_the_source_or_an_input_changes(tmp_path, changed):
+def test_a_step_that_has_agreed_does_not_verify_a_later_resume(tmp_path):
     source = """
-    rate, u = float(open("rate").read()), np.ones(20)
+    rate, u = 0.5, np.ones(20)
     for step in tg.steps(12):
         step == 6 and die_once(rank=0)
         step == 8 and once("stop") and os.kill(os.getpid(), signal.SIGUSR1)
@@ -116,14 +116,10 @@ def test_a_verdict_lasts_across_a_stop_unless_the_source_or_an_input_changes(tmp
         time.sleep(0.1 * (step > 7))
     """
     script = write(tmp_path, SELDOM + source)
-    (tmp_path / "rate").write_text("0.5")
     first = run(script, ranks=1, checkpoint="saved")
     assert (first.status, "taskgraph: verified" in first.stderr) == (75, True), first
-    if changed:
-        (tmp_path / changed).write_text((tmp_path / changed).read_text() + "\n")
     (last,) = verdicts(run(script, ranks=1, checkpoint="saved"))
-    revoked = f"not verified: {tmp_path}/{changed} has changed since the job was verified"
-    assert last.startswith(revoked if changed else "verified: step 4 was repeated")
+    assert last.startswith("not verified: no step was repeated")
 
 
 def test_a_note_is_found_by_its_snapshot_until_newer_ones_replace_it_or_a_kill_cuts_it_short(tmp_path):

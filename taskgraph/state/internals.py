@@ -1,0 +1,120 @@
+"""Read what an object holds beyond the parts by which it is saved, or say that this is impossible.
+
+A class's own pickle and a registration may both leave state out, so neither counts as reading the object. Attributes
+do. Memory in compiled code can be read only through its pickle, and that is trusted only if the class belongs to
+Python, to NumPy or to a library with an adapter.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import ctypes
+import struct
+from typing import Any
+
+import numpy as np
+
+from taskgraph._native.objects import PerType
+from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
+from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, named, slots_of, telling_attributes
+from taskgraph.state.files import MEMORY_FILE
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, SCRATCH, SEQUENCE, is_data, reduced
+from taskgraph.state.origin import is_standard
+from taskgraph.state.pointers import addresses_in
+from taskgraph.state.remedies import packages_of
+
+_WORD = struct.calcsize("P")
+_HEAP_TYPE = 1 << 9
+_FOREIGN_CODE = ctypes.CDLL, ctypes._CFuncPtr  # type: ignore[attr-defined]
+
+
+def internals_of(value: Any, kind: Kind | None) -> Parts | None:
+    """Return the further parts of an object, or None if it has some that cannot be read.
+
+    This calls the pickles of compiled classes, which refuse with exceptions of any type.
+    """
+    cls = type(value)
+    if issubclass(cls, ATOMS) or kind is SCRATCH:
+        return ()
+    adapter = adapter_of(cls)
+    if adapter.is_given:
+        return named(telling_attributes(value)) if registered_by_program(cls) else ()
+    if adapter.is_whole or _leads_to_foreign_code(cls):
+        return None
+    if isinstance(value, np.ndarray):
+        return [*named(array_attributes(value)), *_elements_other_than_numbers(np.asarray(value))]
+    if adapter.data_parts is not None:
+        return [("(data)", adapter.data_parts(value))]
+    if kind is MEMORY:
+        return None if addresses_in(value) else [("(bytes)", np.frombuffer(MEMORY.content(value), np.uint8))]
+    if kind is MEMORY_FILE:
+        return [("(content)", MEMORY_FILE.content(value))]
+    if kind is SEQUENCE or is_data(value):
+        return named(telling_attributes(value))
+    if kind not in (None, REDUCED, OBJECT) or hasattr(cls, "__dlpack__"):
+        return ()  # the kind was written for this type, and knows all of it
+    if compiled_bytes(cls) or (adapter.reduce is not None and kind is not OBJECT):
+        return _pickled_parts(value)
+    return () if kind is OBJECT else named(telling_attributes(value))
+
+
+def _elements_other_than_numbers(array: Any) -> Parts:
+    if array.dtype.kind in "biufc" or array.dtype.names:
+        return ()
+    if array.dtype.hasobject:
+        return [(".flat", list(array.flat))]
+    return [("(bytes)", np.ascontiguousarray(array).reshape(-1).view(np.uint8))]
+
+
+def _pickled_parts(value: object) -> Parts | None:
+    cls = type(value)
+    if _is_constant(cls):
+        return ()
+    reduce = adapter_of(cls).reduce
+    if reduce is None and not _has_trusted_pickle(cls):
+        return None
+    recipe = (reduce(value, True) if reduce else None) or copyreg.dispatch_table.get(cls, reduced)(value)
+    # A copy may have another type, as that of a dict's iterator has. Its parts are then not comparable.
+    return () if isinstance(recipe, str) else [(f"({cls.__name__})[{at}]", one) for at, one in enumerate(recipe)]
+
+
+@PerType
+def compiled_bytes(cls: type) -> int:
+    """Return how many bytes the objects of a class have beside their attributes. Pickle tells it in the same way."""
+    words = len(slots_of(cls)) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)
+    return max(cls.__basicsize__ - object.__basicsize__ - _WORD * words, 0)
+
+
+@PerType
+def has_own_pickle(cls: type) -> bool:
+    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
+    return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
+
+
+@PerType
+def is_foreign_compiled(cls: type) -> bool:
+    """Return whether the objects of a class have compiled memory that may change, and no adapter knows its library."""
+    is_compiled = has_own_pickle(cls) and not is_standard(builtin_type(cls))
+    return is_compiled and not (_is_constant(cls) or packages_of(cls) & _known_packages())
+
+
+@PerType
+def _has_trusted_pickle(cls: type) -> bool:
+    """Return whether the base class that brings the compiled memory comes from a known package."""
+    owner = next(base for base in reversed(cls.__mro__) if compiled_bytes(base) >= compiled_bytes(cls))
+    if owner.__module__ == "builtins":  # also the default of extensions, whose classes are made at run time
+        return not owner.__flags__ & _HEAP_TYPE
+    return packages_of(owner) <= _known_packages()
+
+
+def _known_packages() -> set[str]:
+    return {"taskgraph", "numpy", *libraries.adapted, *libraries.in_place, *libraries.compilers}
+
+
+def _is_constant(cls: type) -> bool:
+    return issubclass(cls, ATOMS) or hasattr(cls, "__members__") or hasattr(cls, "__get__")  # enums, functions
+
+
+def _leads_to_foreign_code(cls: type) -> bool:
+    return issubclass(cls, _FOREIGN_CODE) or cls.__module__ == "_cffi_backend" or cls.__name__ == "FFILibrary"
