@@ -32,7 +32,7 @@ def differing(
 
 def is_within(path: str, parent: str) -> bool:
     """Return whether a path names a value or a part of it."""
-    return f"{path}.".startswith((f"{parent}.", f"{parent}[", f"{parent} "))
+    return f"{path}.".startswith((f"{parent}.", f"{parent}[", f"{parent}(", f"{parent} "))
 
 
 def matches(path: str, patterns: Iterable[str]) -> bool:

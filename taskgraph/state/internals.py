@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copyreg
 import ctypes
+import functools
 import struct
 from typing import Any
 
@@ -20,7 +21,7 @@ from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, na
 from taskgraph.state.files import MEMORY_FILE
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, SCRATCH, SEQUENCE, is_data, reduced
-from taskgraph.state.origin import is_standard
+from taskgraph.state.origin import is_of_program, is_standard
 from taskgraph.state.pointers import addresses_in
 from taskgraph.state.remedies import packages_of
 
@@ -42,7 +43,11 @@ def internals_of(value: Any, kind: Kind | None) -> Parts | None:
         return named(telling_attributes(value)) if registered_by_program(cls) else ()
     if adapter.is_whole or _leads_to_foreign_code(cls):
         return None
+    if cls is functools._lru_cache_wrapper and is_of_program(value.__module__):
+        return None  # a resume loses its results, and the function may give different ones the second time
     if isinstance(value, np.ndarray):
+        if value.dtype == "S1":  # raw memory, such as the nodes of a tree with their pointers
+            return None
         return [*named(array_attributes(value)), *_elements_other_than_numbers(np.asarray(value))]
     if adapter.data_parts is not None:
         return [("(data)", adapter.data_parts(value))]

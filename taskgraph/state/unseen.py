@@ -7,6 +7,7 @@ and visits every object.
 from __future__ import annotations
 
 import collections
+import re
 import weakref
 from collections.abc import Mapping
 from typing import Any
@@ -21,6 +22,9 @@ from taskgraph.state.excerpts import COPIED, UNREADABLE, Excerpt, look_at
 from taskgraph.state.internals import compiled_bytes, internals_of
 from taskgraph.state.kinds import DICT, REDUCED, SCRATCH, SEQUENCE, SET, TUPLE, kind_of
 from taskgraph.state.walk import LONGEST_PATH
+
+_INSIDE = re.compile(r"\(\w+\).*")
+"""The end of a path that leads into a pickle or a set, and so means nothing to the user."""
 
 _Part = tuple[str, object, bool]
 """A path, its object, and whether that lies within an object that says itself how to save it."""
@@ -42,7 +46,7 @@ def unseen_in(roots: Mapping[str, object]) -> Unseen:
         except Exception:  # a library may raise anything
             excerpt, parts = UNREADABLE, []
         if excerpt is UNREADABLE or excerpt is COPIED:
-            unread.append(path)
+            unread.append(_INSIDE.sub("", path))
         else:
             todo.extend(((path + label)[:LONGEST_PATH], part, within) for label, part, within in parts)
         if excerpt is COPIED and not is_internal:

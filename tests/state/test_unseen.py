@@ -6,6 +6,7 @@ import ctypes
 import datetime
 import decimal
 import fractions
+import functools
 import hashlib
 import io
 import pathlib
@@ -124,6 +125,13 @@ def test_a_readable_value_is_compared(make):
 def test_a_handle_is_found_beyond_the_objects_that_are_sampled():
     agents = {number: Plain(None) for number in range(MOST_OBJECTS)} | {"last": Plain(HANDLES[0])}
     assert unseen_in({"agents": agents}).unread == ("agents['last'].part",)
+
+
+def test_the_cache_of_a_function_and_raw_memory_in_a_pickle_are_named():
+    from scipy.spatial import KDTree
+
+    roots = {"noisy": functools.cache(lambda x: np.random.normal(x)), "tree": KDTree(np.eye(3))}
+    assert unseen_in(roots).unread == ("noisy", "tree")
 
 
 def test_a_registration_does_not_make_a_handle_readable_but_scratch_excludes_it():
