@@ -73,7 +73,7 @@ class Fault:
                 f"a fault has phase={self.phase!r}: use one of {', '.join(PHASES)}, or a point of one, as 'send.middle'"
             )
         if self.action == "raise" and not self.phase.startswith("compute"):
-            raise UsageError(f"a fault 'raise' replaces user code: use phase='compute', not {self.phase!r}")
+            raise UsageError(f"a 'raise' fault can only occur in user code: use phase='compute', not {self.phase!r}")
 
     def meets(self, point: str, epoch: Epoch) -> bool:
         """Return True if this fault hits a rank that reaches `point` in `epoch`."""

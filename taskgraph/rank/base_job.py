@@ -80,7 +80,7 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
     if needed > free:
         raise UsageError(
             f"num_tasks={num_tasks} needs at least {needed >> 20} MiB in each process, but only {free >> 20} MiB are "
-            "free: use fewer tasks, each with more of the work"
+            "free: use fewer tasks, and give each more work"
         )
 
 

@@ -243,7 +243,7 @@ def _edit_of(found: Sequence[_Finding], config: Config) -> Edit:
     is_extended = all(one.summary.has_returned for one in found)
     if is_extended and not (all(one.summary.can_go_on for one in found) and _add_up(origins, "in_flight_at_end")):
         raise UsageError(
-            f"job {config.name!r} has finished, and cannot be extended: for that, each task must have run its last "
+            f"job {config.name!r} has finished, and cannot be extended: to extend it, each task must have run its last "
             "loop to the end, and no message may pass from this loop into the code after it. Start from scratch with "
             "resume='never'"
         )

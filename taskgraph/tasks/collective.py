@@ -92,7 +92,7 @@ def checked_task(task: Any, num_tasks: int, source: str) -> TaskId:
     except AttributeError:
         raise UsageError(f"{source}: {task!r} is not a task id") from None
     if not 0 <= number < num_tasks:
-        raise UsageError(f"{source}: task {number} is out of range, there are tasks 0 to {num_tasks - 1}")
+        raise UsageError(f"{source}: task {number} is out of range, valid tasks are 0 to {num_tasks - 1}")
     return int(number)
 
 

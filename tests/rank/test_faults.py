@@ -96,7 +96,7 @@ def test_a_driver_may_be_given_faults_as_values_or_as_text():
         ("kill rank=1 phase=lunch", "phase='lunch': use one of compute, send"),
         ("kill rank=1 nth=0", "nth=0"),
         ("kill rank=1 when=5", "when=5"),
-        ("raise rank=1 phase=commit", "replaces user code"),
+        ("raise rank=1 phase=commit", "only occur in user code"),
         ("rank=1 epoch=5", "is not a fault"),
         ("seed=1 ranks=2", "ranks=2"),
     ],

@@ -364,7 +364,7 @@ def wrong_arguments(comm, call):
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda comm: comm.send(1, 7), "dest=7 is out of range: there are tasks 0 to 1"),
+        (lambda comm: comm.send(1, 7), "dest=7 is out of range: valid tasks are 0 to 1"),
         (lambda comm: comm.recv(source="0"), "source='0' is out of range"),
         (lambda comm: comm.send(1, 0.5), "dest=0.5 is out of range"),
         (lambda comm: comm.send(1, 0, tag=-3), "tag=-3 is invalid"),

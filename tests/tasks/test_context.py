@@ -62,7 +62,7 @@ def test_asking_again_gives_the_same_channel():
 @pytest.mark.parametrize("direction", ["inbound", "outbound"])
 @pytest.mark.parametrize("task", [4, -1, [0, 4], np.array([4])])
 def test_a_task_out_of_range_is_refused(direction, task):
-    with pytest.raises(tg.UsageError, match=rf"{direction}: task (4|-1) is out of range, there are tasks 0 to 3"):
+    with pytest.raises(tg.UsageError, match=rf"{direction}: task (4|-1) is out of range, valid tasks are 0 to 3"):
         asks(lambda ctx: getattr(ctx, direction)(task, "a"))
 
 

@@ -242,7 +242,7 @@ class Comm(NativeComm, ProgramMethods):
             self.size
         ):  # `comm.size / 2` is a float
             return self._group[int(rank)]
-        raise UsageError(f"{argument}={rank!r} is out of range: there are tasks 0 to {self.size - 1}")
+        raise UsageError(f"{argument}={rank!r} is out of range: valid tasks are 0 to {self.size - 1}")
 
     def _special_tag(self, tag: Any, is_receive: bool) -> int:
         """Return a tag that may be no plain number, or `ANY`."""
@@ -551,7 +551,7 @@ class Comm(NativeComm, ProgramMethods):
         """Return a new call of a collective."""
         root = int(root)
         if not 0 <= root < self.size:
-            raise UsageError(f"root={root!r} is out of range: there are tasks 0 to {self.size - 1}")
+            raise UsageError(f"root={root!r} is out of range: valid tasks are 0 to {self.size - 1}")
         return Collective(self, self._numbered(describe(what, root, name_of(op))), root)
 
     # ---- for the compiled reductions ----

@@ -166,7 +166,7 @@ def _look_at_directory(path: Any) -> None:
         _changed_twice.add(place)
         log.warning(
             "steps that a failure has undone may have removed files from %s. When the steps are repeated, they will "
-            "not find those files. The result must not depend on that",
+            "not find those files. Make sure that the result does not depend on them",
             place,
         )
 
