@@ -51,6 +51,7 @@ class Handover:
     def part_of(self, task: int, slices: Slices) -> _Part:
         """Return the result of a task. Task 0 adds the model, unless every rank has taken part in the last step."""
         self._has_tasks, totals = True, self._process.step.totals
+        self._process.free_gradients()  # makes room for the optimizer's state of the other ranks
         sends_model = task == 0 and self.ranks > (1 if totals is None else totals.processes)
         model = [np.frombuffer(part, np.uint8) for part in self._saved.copy()] if sends_model else None
         return _Part(slices if self._has_room(_COPIES * size_of(slices) * self._recipe.tasks) else None, model)

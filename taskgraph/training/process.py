@@ -113,6 +113,10 @@ class TrainingProcess:
             self._workers.close()
             self._workers = None
 
+    def free_gradients(self) -> None:
+        """Free the buffers of the gradient between two steps. A further step would allocate them again."""
+        self._gradients = self.step.total = None
+
     def enter(self, ctx: Context) -> None:
         """Take note of a task. All tasks of a process compose a step before any of them computes."""
         if self.step.number != ctx.epoch:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import weakref
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch.optim import lr_scheduler
 import taskgraph as tg
 from taskgraph.checkpoints import same_name
 from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.training import definition, handover
+from taskgraph.training import definition, gradients, handover, tensors
 
 DATA = torch.linspace(-1, 2, 60).double().sin().view(12, 5)
 SCHEDULES = {
@@ -177,6 +178,19 @@ def test_an_optimizer_that_does_not_fit_into_memory_is_named_at_the_end_and_by_t
     assert not Script().train(None).train(None, seed=1).optimizer.state
     assert "optimizer.state stays empty" in caplog.text
     assert "starts without the state" in caplog.text
+
+
+def test_the_gradient_is_freed_before_the_state_of_the_optimizer_is_joined(monkeypatch):
+    buffers, are_freed = [], []
+
+    def allocate(*arguments):
+        buffers.append(weakref.ref(array := tensors.host_zeros(*arguments)))
+        return array
+
+    monkeypatch.setattr(gradients, "host_zeros", allocate)
+    monkeypatch.setattr(handover, "return_to_optimizers", lambda *_: are_freed.extend(one() is None for one in buffers))
+    Script().train(None)
+    assert are_freed == [True]
 
 
 def test_a_stop_and_a_resume_are_reported_in_steps(tmp_path, capfd):
