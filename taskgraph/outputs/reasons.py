@@ -1,4 +1,7 @@
-"""Why a file may differ from that of an undisturbed run. Each text follows a list of files in a message."""
+"""Why a file may differ from that of an undisturbed run. Each text follows a list of files in a message.
+
+Journals store these texts, and a resume compares them by value. Rewording one that is compared changes the format.
+"""
 
 from __future__ import annotations
 

@@ -178,7 +178,7 @@ class ResumeEvidence:
     def converted(self) -> ResumeEvidence:
         """Return the evidence after a resume on another number of ranks. No check exercises that conversion."""
         has_failed = self.check is not None and self.check.verdict.assurance is Assurance.NOT_PROTECTED
-        lack = "the job has resumed on another number of ranks"
+        lack = "the job has resumed on a different number of ranks"
         return replace(self, check=self.check if has_failed else None, lack=lack)
 
     def agreed(self, agreement: str) -> ResumeEvidence:

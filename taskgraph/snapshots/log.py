@@ -157,7 +157,7 @@ class RankLog(RankLogBase):
         if merged.edited:
             log.warning(
                 "the log %s continues a file that was edited, or saved by another program or run: the earlier rows of "
-                "%s are taken as found there, and may be incomplete%s",
+                "%s are kept as they are, and may be incomplete%s",
                 path,
                 tasks_as_text(merged.edited),
                 kept,

@@ -87,7 +87,7 @@ def place_in(file: Any) -> Place:
     if file.closed:
         return ()
     if any(map(may_run_program, threading.enumerate())):
-        raise UsageError(f"another thread runs, which may be reading {file.name}: open the file within each step")
+        raise UsageError(f"another thread may be reading {file.name}: open the file within each step")
     return _tell(file), os.fstat(file.fileno()).st_size
 
 

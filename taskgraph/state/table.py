@@ -35,7 +35,7 @@ _ENDS = 64
 """So many bytes at each end of an array tell quickly whether it may be a copy of another one."""
 _PICKLED = "it is stored only as a pickle"
 _SCRATCH = "it is scratch"
-_UNCHANGED = "it is not stored, because the program makes it again"
+_UNCHANGED = "it is not stored, because the program recreates it"
 
 
 def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:

@@ -79,7 +79,7 @@ def test_arrays_views_and_plain_values_are_read_by_their_paths_and_nothing_is_un
 
 def test_what_only_the_program_can_read_and_what_is_not_there_are_named(finished):
     values = tg.load_checkpoint(finished[0])[0]
-    with pytest.raises(tg.TaskgraphError, match=r"constant .* it is not stored, because the program makes it again"):
+    with pytest.raises(tg.TaskgraphError, match=r"constant .* it is not stored, because the program recreates it"):
         values["constant"]
     with pytest.raises(KeyError, match=r"solvr: task 0 has only .*half"):
         values["solvr"]

@@ -118,7 +118,7 @@ def in_another_thread(comm, path):
     ("program", "why"),
     [
         (compressed, "file is an open file"),
-        (in_another_thread, "another thread runs, which may be reading .*table.csv"),
+        (in_another_thread, "another thread may be reading .*table.csv"),
     ],
 )
 def test_it_is_refused(program, why, path):
