@@ -15,7 +15,7 @@ PROGRAM = RING.with_name("on_devices.py")
 
 
 def results(text):
-    return sorted(re.findall("result .*", text))
+    return sorted(re.findall(r"result \d .*", text))
 
 
 @pytest.fixture(scope="module")
