@@ -89,7 +89,10 @@ class FullySharded(Kind):
 _HOOKS_OF_FSDP = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 """The first use of a model fills these, with numbers that are different in each process."""
 _OF_FSDP = "__composable_api_state_key"
-_ACCUMULATES = "a module whose gradients FSDP has not reduced yet, after set_requires_gradient_sync(False)"
+_ACCUMULATES = (
+    "a module whose gradients FSDP has not reduced yet, after set_requires_gradient_sync(False): accumulate them "
+    "within one step, in an inner loop over range"
+)
 
 
 def _groups_of(module: Any) -> list[Any]:
