@@ -34,8 +34,8 @@ def wait_until_on(lab, text, hosts):
 
 def assert_same_bits(text, kind, tasks):
     steps = int(re.findall(r"^step (\d+)$", text, re.MULTILINE)[-1]) + 1
-    expected = re.findall(r"result .*", spmd.run(PROGRAM, ranks=tasks, args=[kind, tasks, steps, 0]).stdout)
-    assert len(expected) == tasks and set(re.findall(r"result .*", text)) == set(expected), text
+    expected = re.findall(r"result \d .*", spmd.run(PROGRAM, ranks=tasks, args=[kind, tasks, steps, 0]).stdout)
+    assert len(expected) == tasks and set(re.findall(r"result \d .*", text)) == set(expected), text
     assert text.splitlines().count("step 0") == 1, "it has not begun anew"
 
 
