@@ -23,6 +23,7 @@ SOURCE = """
 
 @pytest.mark.torch
 def test_a_traced_module_and_parameters_in_another_order(tmp_path):
+    pytest.importorskip("torch")
     plain = run(write(tmp_path / "plain", SOURCE), ranks=None, env={"PLAIN": ""})
     _, resumed = stopped_and_resumed(write(tmp_path, SOURCE), then={"REVERSED": ""}, strict=1)
     assert "goes on at step 3" in resumed.stderr
@@ -31,6 +32,7 @@ def test_a_traced_module_and_parameters_in_another_order(tmp_path):
 
 @pytest.mark.torch
 def test_an_edit_of_a_traced_graph_is_refused(tmp_path):
+    pytest.importorskip("torch")
     edit = "torch.nn.Linear(6, 2)", "torch.nn.Linear(6, 2), torch.nn.Tanh()"
     _, resumed = stopped_and_resumed(write(tmp_path, SOURCE), edit, status=1)
     assert "edits of a traced graph cannot be restored" in resumed.stderr
