@@ -1,91 +1,136 @@
 """The time of a step of `tg.Trainer` over that of a tuned DistributedDataParallel, on two ranks with one thread each.
 
-python benchmarks/training.py [--rounds 5] [--length 1] [--profile] [ROW ...]
+python benchmarks/training.py [--rounds 5] [--length 1] [--control] [--profile] [ROW ...]
 
 All compute the same micro-batches with fused AdamW (the sparse table with SGD). DDP has `gradient_as_bucket_view` and
-`no_sync`, and saves nothing. The "floor" makes the trainer's sums in plain mpi4py, without any protection. The three
-take turns within the same two processes, and each ratio compares runs of one round.
+`no_sync`, and saves nothing. The "floor" makes the trainer's sums in plain mpi4py, without any protection. Each is a
+job of its own, and they alternate every 0.1 s (see time_slices.py). A round is a series of consecutive steps, and each
+ratio compares the same steps of two jobs. --control adds a second job of DDP, whose distance from 1 is the error of the
+method.
 
 The trainer has its default protection. A run with fewer than three snapshots is too short for a fair share of them: its
-steps count without these, plus the share of time that the pacing allows snapshots. Memory is the peak of rank 0's
-anonymous memory during the timed steps. distilgpt2 needs transformers, which downloads the model.
+steps count without these, plus the share of time that the pacing allows snapshots. Memory is the peak of a rank's
+anonymous memory. distilgpt2 needs transformers, which downloads the model.
 
-The sampler of `taskgraph top` has the rate that it has after a job's first 8 seconds. With --profile, one further round
-shows the milliseconds per step that rank 0 spends in each function of taskgraph or of the floor, with what it calls in
-other packages.
+The sampler of `taskgraph top` has the rate that it has after a job's first 8 seconds. --profile prints, instead of the
+ratios, the milliseconds per step that a rank spends in each function of taskgraph or of the floor, including its calls
+to other packages. "waiting" is the part of these times in which only the other rank is still computing its gradient.
 """
 
 import argparse
+import itertools
 import json
 import os
-import subprocess
 import sys
 import tempfile
+from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+
+import numpy as np
+from time_slices import SlicedJob, alternate
+
+from taskgraph.protocol.pacing import WORK_PER_COST
 
 RANKS = Path(__file__).resolve().with_name("training_ranks.py")
-FEWEST_STEPS = 6
 STEPS = {
-    "mlp-2": 1200,
-    "mlp-16": 200,
+    "mlp-2": 800,
+    "mlp-16": 160,
     "convolutions-2": 40,
-    "convolutions-8": 14,
+    "convolutions-8": 10,
     "files-2": 40,
-    "frozen-2": 30,
-    "sparse-2": 600,
-    "distilgpt2-2": 8,
-    "distilgpt2-8": 6,
+    "frozen-2": 20,
+    "sparse-2": 400,
+    "distilgpt2-2": 3,
+    "distilgpt2-8": 2,
 }
-"""The steps of a run, by model and number of tasks."""
+"""The steps of a round, by model and number of tasks."""
 
 
-def measure(row, rounds, length, profiles):
-    steps = max(int(STEPS[row] * length), FEWEST_STEPS)
-    arguments = [*row.split("-"), str(steps), str(rounds), *["profile"] * profiles]
-    command = [sys.executable, "-m", "taskgraph", "run", "-n", "2", RANKS, *arguments]
+def run(row, sides, steps, *options):
+    """Return what the two ranks of each side have recorded."""
     environ = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    with tempfile.TemporaryDirectory() as directory:
-        done = subprocess.run(
-            command, cwd=directory, env=environ, capture_output=True, text=True, timeout=600 * rounds * max(length, 1)
-        )
-    if done.returncode:
-        sys.exit(done.stderr[-4000:])
-    return json.loads(done.stdout.splitlines()[-1])
+    launch = [sys.executable, "-m", "taskgraph", "run", "-n", "2", RANKS]
+    with ExitStack() as stack:
+        places = {side: Path(stack.enter_context(tempfile.TemporaryDirectory())) for side in sides}
+        jobs = [
+            stack.enter_context(SlicedJob([*launch, side, *row.split("-"), str(steps), *options], place, environ))
+            for side, place in places.items()
+        ]
+        alternate(jobs, steps - 1, timeout_s=600 + 300 * steps / STEPS[row])
+        return {
+            side: [json.loads((place / f"rank{rank}.json").read_text()) for rank in range(2)]
+            for side, place in places.items()
+        }
 
 
-def ratio(runs, others):
-    ratios = [run["s"] / other["s"] for run, other in zip(runs, others, strict=True)]
-    return [round(function(ratios), 2) for function in (median, min, max)]
+def timed_steps(trainer, warmup):
+    """Return the numbers of the steps that count, and the factor that stands in for snapshots which do not."""
+    steps = np.arange(warmup, len(trainer["starts"]) - 1)
+    has_snapshot = np.histogram(trainer["snapshots"], trainer["starts"][warmup:])[0] > 0
+    return (steps, 1) if has_snapshot.sum() >= 3 else (steps[~has_snapshot], 1 + 1 / WORK_PER_COST)
+
+
+def peak_memory(ranks, warmup):
+    """Return the most megabytes of any rank, during the timed steps and at any time."""
+    starts, samples = ranks[0]["starts"], [sample for rank in ranks for sample in rank["memory"]]
+    in_steps = max(size for at, size in samples if starts[warmup] < at < starts[-1])
+    return np.array([in_steps, max(size for _, size in samples)])
+
+
+def compare(row, records, warmup, rounds):
+    steps, factor = timed_steps(records["trainer"][0], warmup)
+    parts = np.array_split(steps, min(rounds, len(steps)))
+    seconds = {
+        side: np.array([np.diff(ranks[0]["starts"])[part].mean() for part in parts]) for side, ranks in records.items()
+    }
+    seconds["trainer"] *= factor
+    ddp = seconds.pop("ddp")
+    ratios = {side: np.quantile(own / ddp, [0.5, 0, 1]).round(2).tolist() for side, own in seconds.items()}
+    in_steps, overall = map(round, peak_memory(records["trainer"], warmup) - peak_memory(records["ddp"], warmup))
+    shown = "   ".join("{:.2f} ({:.2f} to {:.2f})".format(*one) for one in ratios.values())
+    print(f"{row:15} {1e3 * np.median(ddp):7.1f} ms   {shown}   {in_steps:+} MB ({overall:+})", flush=True)
+    return ratios | {"mb": in_steps, "peak_mb": overall, "snapshots_are_timed": factor == 1}
+
+
+def profile(row, records, warmup):
+    """Print the mean of both ranks. A sample counts for the time since the one before."""
+    steps, found = timed_steps(records["trainer"][0], warmup)[0], {}
+    for side, ranks in records.items():
+        seconds = Counter()
+        for rank in ranks:
+            counts = np.isin(np.searchsorted(rank["starts"], [at for at, _ in rank["samples"][1:]]) - 1, steps)
+            for (before, _), (at, place) in itertools.compress(itertools.pairwise(rank["samples"]), counts):
+                seconds[place] += at - before
+        waiting = np.abs(np.subtract(*(rank["ready"] for rank in ranks)))[steps].sum()
+        lines = [("total", seconds.total()), ("waiting", waiting), *seconds.most_common(16)]
+        found[side] = {place: round(1e3 * spent / len(ranks) / len(steps), 2) for place, spent in lines}
+        print(f"{row}, {side}: " + ", ".join(f"{place} {ms:.4g}" for place, ms in found[side].items()), flush=True)
+    return found
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--length", type=float, default=1, help="a factor for the number of steps")
+    parser.add_argument("--control", action="store_true", help="also compare DDP with itself")
     parser.add_argument("--profile", action="store_true", help="show where the time goes")
     parser.add_argument("rows", nargs="*", default=list(STEPS), help=", ".join(STEPS))
     args, found = parser.parse_args(), {}
     if unknown := set(args.rows) - STEPS.keys():
         parser.error(f"{unknown.pop()!r} is not one of {', '.join(STEPS)}")
-    print(
-        f"{'':15} {'DDP':>10}   {'trainer over DDP':21} {'floor over DDP':21} memory beyond DDP's (with start and end)"
-    )
+    sides = ["trainer", "floor", *["control"] * args.control]
+    if not args.profile:
+        titles = "".join(f"{side + ' over DDP':22}" for side in sides)
+        print(f"{'DDP':>26}   {titles}memory beyond DDP's (with start and end)")
     for row in args.rows:
-        runs = measure(row, args.rounds, args.length, args.profile)
-        ours, theirs = (
-            {key: median(run[key] for run in runs[name]) for key in ("s", "mb", "peak_mb")}
-            for name in ("trainer", "ddp")
-        )
-        ratios = {name: ratio(runs[name], runs["ddp"]) for name in ("trainer", "floor")}
-        memory = {key: round(ours[key] - theirs[key]) for key in ("mb", "peak_mb")}
-        shown = "   ".join("{:.2f} ({:.2f} to {:.2f})".format(*one) for one in ratios.values())
-        print(
-            f"{row:15} {1e3 * theirs['s']:7.1f} ms   {shown}   {memory['mb']:+} MB ({memory['peak_mb']:+})", flush=True
-        )
-        for name, profile in runs.get("profiles", {}).items():
-            print(f"    {name}: " + ", ".join(f"{place} {1e3 * seconds:.3g}" for place, seconds in profile), flush=True)
-        found[row] = ratios | memory
+        per_round = max(round(STEPS[row] * args.length), 1)
+        warmup = max(per_round // 2, 2)
+        steps = warmup + max(args.rounds * per_round, 3) + 1
+        if args.profile:
+            found[row] = profile(row, run(row, ["trainer", "floor"], steps, "profile"), warmup)
+        else:
+            found[row] = compare(row, run(row, ["ddp", *sides], steps), warmup, args.rounds)
     print(json.dumps(found))
 
 

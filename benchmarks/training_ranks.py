@@ -1,17 +1,14 @@
-"""The two ranks of `training.py`: one row, trained in turns by the trainer, by DDP, and by the floor."""
+"""The two ranks of `training.py`: one row, trained by the trainer, by DDP, or by the floor."""
 
-import ctypes
-import gc
 import itertools
 import json
 import re
 import signal
 import sys
 import threading
-import time
-from collections import Counter
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import taskgraph as tg  # isort: skip  # before MPI starts
 
@@ -20,24 +17,41 @@ import torch
 import torch.distributed as dist
 import training_models
 from mpi4py import MPI
+from time_slices import RankClock
 from torch.utils.data import DataLoader, DistributedSampler
 
-from taskgraph.protocol.pacing import WORK_PER_COST
+from taskgraph.engine.worker import copying, pacer
+from taskgraph.training.gradients import Gradients
 from taskgraph.training.saved import SavedTraining
 from taskgraph.watch import sampler as rank_sampler
 
 WORLD = MPI.COMM_WORLD
 RANK, OTHER = WORLD.rank, 1 - WORLD.rank
+clock = tg.scratch(RankClock())
 calls = tg.scratch([])  # when each micro-batch began
-snapshots = []
+snapshots, gradients_ready = [], []
 
 
 def timed(function, times):
+    """Return a function that also records when it returns anything but None."""
+
     def call(*arguments):
-        times.append(time.perf_counter())
-        return function(*arguments)
+        if (result := function(*arguments)) is not None:
+            times.append(clock.now())
+        return result
 
     return call
+
+
+def with_timed_loss(work, tasks):
+    loss = work.loss
+
+    def forward(model, batch):
+        clock.report_step(len(calls) // (tasks // 2))
+        calls.append(clock.now())
+        return loss(model, batch)
+
+    return work._replace(loss=forward)
 
 
 def micro_batches(work):
@@ -54,6 +68,7 @@ def trainer(work, tasks, steps):
 
 
 def ddp(work, tasks, steps):
+    dist.init_process_group("gloo", Path("store").absolute().as_uri(), rank=RANK, world_size=2)
     model = torch.nn.parallel.DistributedDataParallel(work.model, gradient_as_bucket_view=not work.is_sparse)
     optimizer, batches, own = work.optimizer(work.trained()), micro_batches(work), tasks // 2
     for _ in range(steps):
@@ -62,6 +77,7 @@ def ddp(work, tasks, steps):
                 (work.loss(model, next(batches)) / own).backward()
         optimizer.step()
         optimizer.zero_grad()
+    dist.destroy_process_group()
 
 
 def floor(work, tasks, steps):
@@ -77,7 +93,11 @@ def floor(work, tasks, steps):
 
     step = sparse_step(work) if work.is_sparse else halved_step(work)
     for _ in range(steps):
-        step(subtree(tasks // 2))
+        step(timed(subtree, gradients_ready)(tasks // 2))
+
+
+def exchange(sent, received):
+    WORLD.Sendrecv(sent.numpy(), OTHER, recvbuf=received.numpy(), source=OTHER)
 
 
 def halved_step(work):
@@ -87,12 +107,15 @@ def halved_step(work):
     halves[RANK].grad = received = torch.empty_like(halves[RANK])
     optimizer = work.optimizer([halves[RANK]])
 
-    def step(gradients):
+    def add_up(gradients):
         parts = torch.cat([gradient.flatten() for gradient in gradients], out=flat).chunk(2)
-        WORLD.Sendrecv(parts[OTHER].numpy(), OTHER, recvbuf=received.numpy(), source=OTHER)
+        exchange(parts[OTHER], received)
         received.add_(parts[RANK])
+
+    def step(gradients):
+        add_up(gradients)
         optimizer.step()
-        WORLD.Sendrecv(halves[RANK].numpy(), OTHER, recvbuf=halves[OTHER].numpy(), source=OTHER)
+        exchange(halves[RANK], halves[OTHER])
 
     return step
 
@@ -116,62 +139,47 @@ def sparse_step(work):
 def watch_memory(samples, is_done):
     while not is_done.wait(0.05):
         kibibytes = int(re.search(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())[1])
-        samples.append((time.perf_counter(), kibibytes * 1024 / 1e6))
+        samples.append((clock.now(), kibibytes * 1024 / 1e6))
 
 
-def measure(train, model, tasks, steps):
-    """Return the mean time of a step after the first fifth, and the peak of private memory then and overall."""
-    gc.collect()
-    ctypes.CDLL(None).malloc_trim(0)
-    torch.manual_seed(0)
-    work, memory, is_done = getattr(training_models, model)(), [], threading.Event()
-    calls.clear()
-    threading.Thread(target=watch_memory, args=(memory, is_done), daemon=True).start()
-    train(work._replace(loss=timed(work.loss, calls)), tasks, steps)
-    is_done.set()
-    assert len(calls) == steps * tasks // 2, "the audit has repeated a micro-batch"
-    starts = np.array(calls[:: tasks // 2][max(steps // 5, 2) : -1])  # the trainer audits its last step
-    durations, has_snapshot = np.diff(starts), np.histogram(snapshots, starts)[0] > 0
-    is_too_short = train is trainer and has_snapshot.sum() < 3
-    step_s = durations[~has_snapshot].mean() * (1 + 1 / WORK_PER_COST) if is_too_short else durations.mean()
-    in_steps = max(size for at, size in memory if starts[0] < at < starts[-1])
-    return {"s": step_s, "mb": in_steps, "peak_mb": max(size for _, size in memory), "starts": starts.tolist()}
-
-
-def profile(train, *row):
-    """Return the seconds per step in the costliest functions. A sample counts for the time since the one before."""
-    samples, ours = [], (str(Path(tg.__file__).parent), __file__)
+def start_profile(samples):
+    """Record every 3 ms in which function of taskgraph or of this file the rank is."""
+    ours = str(Path(tg.__file__).parent), __file__
 
     def sample(number, frame):
         # Python handles a signal when a function begins, so the time until then belongs to its caller.
         while frame.f_back and (frame.f_lasti <= 4 or not frame.f_code.co_filename.startswith(ours)):
             frame = frame.f_back
-        samples.append((time.perf_counter(), frame.f_code.co_qualname))
+        samples.append((clock.now(), frame.f_code.co_qualname.replace(".<locals>", "")))
+        signal.setitimer(signal.ITIMER_REAL, 0.003)
 
     signal.signal(signal.SIGALRM, sample)
-    signal.setitimer(signal.ITIMER_REAL, 0.003, 0.003)
-    starts, seconds = measure(train, *row)["starts"], Counter()
-    signal.setitimer(signal.ITIMER_REAL, 0)
-    for (before, _), (at, place) in itertools.pairwise(samples):
-        if starts[0] < at < starts[-1]:
-            seconds[place] += (at - before) / (len(starts) - 1)
-    return [("total", seconds.total()), *seconds.most_common(16)]
+    signal.setitimer(signal.ITIMER_REAL, 0.003)
 
 
-def main(model, tasks, steps, rounds, profiles=False):
+def main(side, model, tasks, steps, profiles=False):
+    tasks, steps = int(tasks), int(steps)
     SavedTraining.digests = timed(SavedTraining.digests, snapshots)  # each snapshot begins with these
+    # A pause counts neither as work nor as the cost of a snapshot.
+    pacer.monotonic, copying.time = clock.now, SimpleNamespace(monotonic=clock.now)
     rank_sampler.FIRST_SAMPLES = 0
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", Path("store").absolute().as_uri(), rank=RANK, world_size=2)
-    row, found = (model, int(tasks), int(steps)), {"ddp": [], "trainer": [], "floor": []}
-    for number in range(int(rounds)):
-        for train in [ddp, trainer, floor][:: -1 if number % 2 else 1]:
-            found[train.__name__].append(measure(train, *row))
+    torch.manual_seed(0)
+    work = with_timed_loss(getattr(training_models, model)(), tasks)
+    work.optimizer(work.trained())  # the first one imports much of PyTorch
+    clock.wait_for_other_jobs(RANK)
+
+    memory, samples, is_done = [], [], threading.Event()
+    threading.Thread(target=watch_memory, args=(memory, is_done), daemon=True).start()
     if profiles:
-        found["profiles"] = {train.__name__: profile(train, *row) for train in (trainer, floor)}
-    dist.destroy_process_group()
-    if RANK == 0:
-        print(json.dumps(found))
+        Gradients.add = timed(Gradients.add, gradients_ready)
+        start_profile(samples)
+    {"trainer": trainer, "ddp": ddp, "control": ddp, "floor": floor}[side](work, tasks, steps)
+    signal.signal(signal.SIGALRM, signal.SIG_IGN)
+    is_done.set()
+    assert len(calls) == steps * tasks // 2, "a micro-batch was repeated"
+    times = {"starts": calls[:: tasks // 2], "snapshots": snapshots, "ready": gradients_ready}
+    Path(f"rank{RANK}.json").write_text(json.dumps(times | {"memory": memory, "samples": samples}))
 
 
 main(*sys.argv[1:])
