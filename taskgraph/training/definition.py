@@ -150,5 +150,5 @@ class TrainerDefinition(GraphDefinition):
         """Complete the user's objects."""
         _interrupted.pop(self._process.recipe.optimizers[0], None)
         codec = self.codec()
-        self._handover.finish([codec.decode(frames) for _, frames in sorted(results.items())], is_main=is_main)
+        self._handover.finish((codec.decode(frames) for _, frames in sorted(results.items())), is_main=is_main)
         super().take_results({task: [] for task in results}, is_main=is_main)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -46,11 +46,12 @@ class Handover:
     def __init__(self, process: TrainingProcess, saved: SavedTraining) -> None:
         self._process, self._saved, self._recipe = process, saved, process.recipe
         self.ranks = self.local_ranks = 1
-        self._has_tasks = False
+        self._own_slices: list[Slices] = []
 
     def part_of(self, task: int, slices: Slices) -> _Part:
         """Return the result of a task. Task 0 adds the model, unless every rank has taken part in the last step."""
-        self._has_tasks, totals = True, self._process.step.totals
+        self._own_slices.append(slices)
+        totals = self._process.step.totals
         self._process.free_gradients()  # makes room for the optimizer's state of the other ranks
         sends_model = task == 0 and self.ranks > (1 if totals is None else totals.processes)
         model = [np.frombuffer(part, np.uint8) for part in self._saved.copy()] if sends_model else None
@@ -64,15 +65,21 @@ class Handover:
                 return False
         return nbytes * self.local_ranks <= available_memory()
 
-    def finish(self, parts: Sequence[Any], *, is_main: bool) -> None:
-        """Take what `part_of` has returned for all tasks."""
-        if parts[0].model is not None and not self._has_tasks:
+    def finish(self, results: Iterable[Any], *, is_main: bool) -> None:
+        """Take what `part_of` has returned for all tasks, which may be decoded while it is iterated over.
+
+        The optimizer's state is the bulk of a job's memory, so each copy of it is freed as soon as the next exists.
+        """
+        for slices in self._own_slices:
+            slices.clear()
+        parts = list(results)
+        if parts[0].model is not None and not self._own_slices:
             self._saved.adopt(())
             self._saved.load([memoryview(part) for part in parts[0].model])
         _last_orders[self._recipe.model] = self._order()
         _without_state.difference_update(self._recipe.optimizers)
         if all(part.slices is not None for part in parts):
-            return_to_optimizers((part.slices or {} for part in parts), self._process.training.parameters)
+            return_to_optimizers((parts.pop().slices for _ in range(len(parts))), self._process.training.parameters)
             return
         _without_state.update(self._recipe.optimizers)
         if is_main:

@@ -193,6 +193,22 @@ def test_the_gradient_is_freed_before_the_state_of_the_optimizer_is_joined(monke
     assert are_freed == [True]
 
 
+def test_the_slices_of_the_tasks_are_freed_before_their_copies_are_joined(monkeypatch):
+    originals, are_freed, part_of = [], [], handover.Handover.part_of
+
+    def note_slices(self, task, slices):
+        originals.extend(weakref.ref(tensor) for state in slices.values() for tensor in state.values())
+        return part_of(self, task, slices)
+
+    def join(*_):
+        are_freed.extend(one() is None for one in originals)
+
+    monkeypatch.setattr(handover.Handover, "part_of", note_slices)
+    monkeypatch.setattr(handover, "return_to_optimizers", join)
+    Script().train(None)
+    assert set(are_freed) == {True}
+
+
 def test_a_stop_and_a_resume_are_reported_in_steps(tmp_path, capfd):
     Script().train(tmp_path, stop_at=4)
     Script().train(tmp_path)
