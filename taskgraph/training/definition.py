@@ -115,7 +115,7 @@ class TrainerDefinition(GraphDefinition):
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Take note of the other ranks."""
-        self._process.directory = ranks.directory
+        self._process.directory, self._process.heap.local_ranks = ranks.directory, len(ranks.local)
         self._handover.ranks, self._handover.local_ranks = ranks.communicator.size, len(ranks.local)
 
     def audit(self) -> Audit:

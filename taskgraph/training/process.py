@@ -19,6 +19,7 @@ from taskgraph.tasks.context import Context
 from taskgraph.training.buffers import advice_on_buffers, pack, unpack
 from taskgraph.training.evaluation import Scores, checked_metrics, joined, means_of
 from taskgraph.training.gradients import FlatGradient, Gradients, join_sparse, take_sparse
+from taskgraph.training.heap import KeptHeap
 from taskgraph.training.layout import CHUNK_ON_CPU
 from taskgraph.training.loading import Workers, on_device
 from taskgraph.training.losses import advice_on_weights
@@ -99,6 +100,7 @@ class TrainingProcess:
         self.output: Context | None = None
         self.tasks_cooperate, self.uses_workers = False, bool(self.recipe.workers)
         self.directory: Path | None = None
+        self.heap = KeptHeap(is_wanted=training.parameters.device.type == "cpu")
         self._workers: Workers | None = None
         self._gradients: Gradients | None = None
         self._revision = 0
@@ -112,10 +114,12 @@ class TrainingProcess:
         if self._workers is not None:
             self._workers.close()
             self._workers = None
+        self.heap.release()
 
     def free_gradients(self) -> None:
         """Free the buffers of the gradient between two steps. A further step would allocate them again."""
         self._gradients = self.step.total = None
+        self.heap.release()
 
     def enter(self, ctx: Context) -> None:
         """Take note of a task. All tasks of a process compose a step before any of them computes."""
@@ -186,8 +190,9 @@ class TrainingProcess:
             if name in common and (advice := advise([one for one in common[name] if one is not None])):
                 self.warn(name, advice)
         if layout.whole:
-            flat = as_tensor(common["whole"]) if step.total is None else step.total.whole
-            views = self._whole_views.of(flat.to(parameters.device, copy=True))  # aligned alike in every process
+            total = common["whole"] if step.total is None else step.total.whole
+            flat = torch.asarray(total, device=parameters.device, copy=True)  # aligned alike in every process
+            views = self._whole_views.of(flat)
             step.whole = dict(compress(zip(layout.whole, views, strict=True), step.used[len(layout.sliced) :]))
         for name in layout.sparse:
             if parts := [task[name] for task in common["sparse"] if name in task]:
@@ -246,6 +251,7 @@ class TrainingProcess:
         elif step.whole:
             self._step_optimizers()
         training.progress.step = step.number + 1
+        self.heap.after_step()
 
     def _report_step(self) -> None:
         step, progress, totals = self.step, self.training.progress, self.step.totals
