@@ -1,12 +1,13 @@
 """The time of a step of `tg.Trainer` over that of a tuned DistributedDataParallel, on two ranks with one thread each.
 
-python benchmarks/training.py [--rounds 5] [--length 1] [--control] [--profile] [ROW ...]
+python benchmarks/training.py [--rounds 5] [--length 1] [--control] [--heap] [--profile] [ROW ...]
 
 All compute the same micro-batches with fused AdamW (the sparse table with SGD). DDP has `gradient_as_bucket_view` and
 `no_sync`, and saves nothing. The "floor" makes the trainer's sums in plain mpi4py, without any protection. Each is a
 job of its own, and they alternate every 0.1 s (see time_slices.py). A round is a series of consecutive steps, and each
 ratio compares the same steps of two jobs. --control adds a second job of DDP, whose distance from 1 is the error of the
-method.
+method. The trainer and the floor keep freed memory for the next step (taskgraph/training/heap.py). With --heap, DDP
+does so too.
 
 The trainer has its default protection. A run with fewer than three snapshots is too short for a fair share of them: its
 steps count without these, plus the share of time that the pacing allows snapshots. Memory is the peak of a rank's
@@ -15,6 +16,8 @@ anonymous memory. distilgpt2 needs transformers, which downloads the model.
 The sampler of `taskgraph top` has the rate that it has after a job's first 8 seconds. --profile prints, instead of the
 ratios, the milliseconds per step that a rank spends in each function of taskgraph or of the floor, including its calls
 to other packages. "waiting" is the part of these times in which only the other rank is still computing its gradient.
+"threads" is the CPU time of a rank's other threads, which interrupt it if no core is free. They work at intervals of
+real time, which also passes while a job is suspended, so each further job makes the trainer look a little slower.
 """
 
 import argparse
@@ -97,13 +100,14 @@ def profile(row, records, warmup):
     """Print the mean of both ranks. A sample counts for the time since the one before."""
     steps, found = timed_steps(records["trainer"][0], warmup)[0], {}
     for side, ranks in records.items():
-        seconds = Counter()
+        seconds, threads = Counter(), 0
         for rank in ranks:
-            counts = np.isin(np.searchsorted(rank["starts"], [at for at, _ in rank["samples"][1:]]) - 1, steps)
-            for (before, _), (at, place) in itertools.compress(itertools.pairwise(rank["samples"]), counts):
-                seconds[place] += at - before
+            counts = np.isin(np.searchsorted(rank["starts"], [at for at, *_ in rank["samples"][1:]]) - 1, steps)
+            for before, (at, place, of_threads) in itertools.compress(itertools.pairwise(rank["samples"]), counts):
+                seconds[place] += at - before[0]
+                threads += of_threads - before[2]
         waiting = np.abs(np.subtract(*(rank["ready"] for rank in ranks)))[steps].sum()
-        lines = [("total", seconds.total()), ("waiting", waiting), *seconds.most_common(16)]
+        lines = [("total", seconds.total()), ("waiting", waiting), ("threads", threads), *seconds.most_common(16)]
         found[side] = {place: round(1e3 * spent / len(ranks) / len(steps), 2) for place, spent in lines}
         print(f"{row}, {side}: " + ", ".join(f"{place} {ms:.4g}" for place, ms in found[side].items()), flush=True)
     return found
@@ -114,6 +118,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--length", type=float, default=1, help="a factor for the number of steps")
     parser.add_argument("--control", action="store_true", help="also compare DDP with itself")
+    parser.add_argument("--heap", action="store_true", help="let DDP keep freed memory, as the trainer does")
     parser.add_argument("--profile", action="store_true", help="show where the time goes")
     parser.add_argument("rows", nargs="*", default=list(STEPS), help=", ".join(STEPS))
     args, found = parser.parse_args(), {}
@@ -130,7 +135,7 @@ def main():
         if args.profile:
             found[row] = profile(row, run(row, ["trainer", "floor"], steps, "profile"), warmup)
         else:
-            found[row] = compare(row, run(row, ["ddp", *sides], steps), warmup, args.rounds)
+            found[row] = compare(row, run(row, ["ddp", *sides], steps, *["heap"] * args.heap), warmup, args.rounds)
     print(json.dumps(found))
 
 

@@ -6,9 +6,12 @@ import re
 import signal
 import sys
 import threading
+import time
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import taskgraph as tg  # isort: skip  # before MPI starts
 
@@ -22,6 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from taskgraph.engine.worker import copying, pacer
 from taskgraph.training.gradients import Gradients
+from taskgraph.training.heap import KeptHeap
 from taskgraph.training.saved import SavedTraining
 from taskgraph.watch import sampler as rank_sampler
 
@@ -67,16 +71,19 @@ def trainer(work, tasks, steps):
     assert tg.Trainer(work.model, work.optimizer(work.trained()), work.data, work.loss, **sizes).start() == 0
 
 
-def ddp(work, tasks, steps):
+def ddp(work, tasks, steps, keeps_heap):
     dist.init_process_group("gloo", Path("store").absolute().as_uri(), rank=RANK, world_size=2)
     model = torch.nn.parallel.DistributedDataParallel(work.model, gradient_as_bucket_view=not work.is_sparse)
     optimizer, batches, own = work.optimizer(work.trained()), micro_batches(work), tasks // 2
+    heap = KeptHeap(is_wanted=keeps_heap)
     for _ in range(steps):
         for number in range(1, own + 1):
             with nullcontext() if number == own else model.no_sync():
                 (work.loss(model, next(batches)) / own).backward()
         optimizer.step()
         optimizer.zero_grad()
+        heap.after_step()
+    del model  # as the last owner of the group, it would wait for Gloo's threads while it holds the GIL that they need
     dist.destroy_process_group()
 
 
@@ -92,8 +99,10 @@ def floor(work, tasks, steps):
         return left
 
     step = sparse_step(work) if work.is_sparse else halved_step(work)
+    heap = KeptHeap(is_wanted=True)
     for _ in range(steps):
         step(timed(subtree, gradients_ready)(tasks // 2))
+        heap.after_step()
 
 
 def exchange(sent, received):
@@ -143,26 +152,28 @@ def watch_memory(samples, is_done):
 
 
 def start_profile(samples):
-    """Record every 3 ms in which function of taskgraph or of this file the rank is."""
+    """Record every 3 ms in which function of taskgraph or of this file the rank is, and its other threads' CPU time."""
     ours = str(Path(tg.__file__).parent), __file__
 
     def sample(number, frame):
         # Python handles a signal when a function begins, so the time until then belongs to its caller.
         while frame.f_back and (frame.f_lasti <= 4 or not frame.f_code.co_filename.startswith(ours)):
             frame = frame.f_back
-        samples.append((clock.now(), frame.f_code.co_qualname.replace(".<locals>", "")))
+        place = frame.f_code.co_qualname.replace(".<locals>", "")
+        samples.append((clock.now(), place, time.process_time() - time.thread_time()))
         signal.setitimer(signal.ITIMER_REAL, 0.003)
 
     signal.signal(signal.SIGALRM, sample)
     signal.setitimer(signal.ITIMER_REAL, 0.003)
 
 
-def main(side, model, tasks, steps, profiles=False):
+def main(side, model, tasks, steps, *options):
     tasks, steps = int(tasks), int(steps)
     SavedTraining.digests = timed(SavedTraining.digests, snapshots)  # each snapshot begins with these
     # A pause counts neither as work nor as the cost of a snapshot.
-    pacer.monotonic, copying.time = clock.now, SimpleNamespace(monotonic=clock.now)
-    rank_sampler.FIRST_SAMPLES = 0
+    patch.object(pacer, "monotonic", clock.now).start()
+    patch.object(copying, "time", SimpleNamespace(monotonic=clock.now)).start()
+    patch.object(rank_sampler, "FIRST_SAMPLES", 0).start()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     work = with_timed_loss(getattr(training_models, model)(), tasks)
@@ -170,11 +181,13 @@ def main(side, model, tasks, steps, profiles=False):
     clock.wait_for_other_jobs(RANK)
 
     memory, samples, is_done = [], [], threading.Event()
-    threading.Thread(target=watch_memory, args=(memory, is_done), daemon=True).start()
-    if profiles:
+    if "profile" in options:
         Gradients.add = timed(Gradients.add, gradients_ready)
         start_profile(samples)
-    {"trainer": trainer, "ddp": ddp, "control": ddp, "floor": floor}[side](work, tasks, steps)
+    else:
+        threading.Thread(target=watch_memory, args=(memory, is_done), daemon=True).start()
+    tuned_ddp = partial(ddp, keeps_heap="heap" in options)
+    {"trainer": trainer, "ddp": tuned_ddp, "control": tuned_ddp, "floor": floor}[side](work, tasks, steps)
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     is_done.set()
     assert len(calls) == steps * tasks // 2, "a micro-batch was repeated"
