@@ -8,6 +8,7 @@ more in page faults than its transfer.
 from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT, PyObject
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc, realloc
+from posix.stdlib cimport posix_memalign
 from libc.string cimport memcpy, memset
 cimport numpy as cnp
 from numpy cimport ndarray
@@ -32,6 +33,7 @@ cdef extern from "numpy/arrayobject.h":
 
 cdef enum:
     POOLED_BYTES = 65536
+    CACHE_LINE = 64         # the alignment of PyTorch's tensors, on which the rounding of some kernels depends
     PAGE = 4096
     HUGE = 2097152
     MAX_BLOCKS = 1024
@@ -50,6 +52,7 @@ cdef size_t live_bytes = 0
 cdef size_t peak_bytes = 0
 cdef size_t idle_bytes = 0
 cdef uint64_t times_idled = 0
+cdef bint is_bypassed = False
 
 
 cdef int find(void* memory) noexcept:
@@ -75,6 +78,8 @@ cdef void* pool_malloc(void* ctx, size_t size) noexcept:
     cdef int i, best = -1
     cdef void* memory
     cdef size_t capacity = (size + PAGE - 1) // PAGE * PAGE
+    if is_bypassed:
+        return NULL if posix_memalign(&memory, CACHE_LINE, size) else memory
     for i in range(num_blocks):
         if blocks[i].idle and capacity <= blocks[i].capacity <= capacity + capacity // 4:
             if best < 0 or blocks[i].capacity < blocks[best].capacity:
@@ -131,7 +136,9 @@ cdef void pool_free(void* ctx, void* memory, size_t size) noexcept:
     blocks[i].since = times_idled
     live_bytes -= blocks[i].capacity
     idle_bytes += blocks[i].capacity
-    if idle_bytes + live_bytes > peak_bytes + peak_bytes // 4:
+    if is_bypassed:
+        trim(idle_bytes)
+    elif idle_bytes + live_bytes > peak_bytes + peak_bytes // 4:
         trim(idle_bytes + live_bytes - peak_bytes)
 
 
@@ -162,6 +169,17 @@ cdef object pooled = memory_handler(b"taskgraph", PyDataMemAllocator(
 
 
 eager_bytes = <int>EAGER_BYTES
+
+
+def bypass_pool(bint bypasses):
+    """Choose whether large arrays come from `malloc`, and not from the pool.
+
+    That pays if `malloc` keeps freed memory itself: the program can then use the same pages between two messages.
+    """
+    global is_bypassed
+    is_bypassed = bypasses
+    if bypasses:
+        trim(idle_bytes)
 
 
 def pool_state():

@@ -18,6 +18,7 @@ import resource
 import time
 from collections.abc import Mapping
 
+from taskgraph._native.message import bypass_pool
 from taskgraph.system.memory import available_memory
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4
@@ -64,11 +65,13 @@ class KeptHeap:
         else:
             self._has_kept = True
             _configure(_KEEPING)
+            bypass_pool(True)  # received gradients reuse the memory of the activations, which are freed by then
 
     def release(self) -> None:
         """Return the kept memory to the system, and restore the usual settings until the next check."""
         if self._has_kept:
             _configure(_USUAL)
+            bypass_pool(False)
             ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
 
 

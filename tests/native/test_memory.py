@@ -12,7 +12,7 @@ from programs import memory
 from programs.carry import carrying
 
 import taskgraph as tg
-from taskgraph._native.message import pool_state
+from taskgraph._native.message import bypass_pool, pool_state
 
 PROGRAM = Path(memory.__file__)
 MPI_ENV = {"PYTHONPATH": os.pathsep.join(filter(None, [str(PROGRAM.parent.parent), os.environ.get("PYTHONPATH")]))}
@@ -71,3 +71,18 @@ def test_the_pool_keeps_no_more_than_was_once_in_use():
     del received(20, 1_000_000)[:]
     in_use, idle, peak = pool_state()
     assert in_use + idle <= peak + peak // 4
+
+
+def test_a_bypassed_pool_keeps_nothing_and_its_arrays_are_still_aligned():
+    from_pool = received(2, 1_000_000)
+    del from_pool[0]
+    bypass_pool(True)
+    try:
+        del from_pool[0]
+        before = pool_state()
+        arrays = received(5, 100_001)
+        assert pool_state() == before
+    finally:
+        bypass_pool(False)
+    assert before[1] == 0
+    assert all(array.ctypes.data % 64 == 0 and (array == n).all() for n, array in enumerate(arrays))
