@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import os
 import pwd
 import re
@@ -48,8 +47,9 @@ from taskgraph.errors import (
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, Survey, few
 from taskgraph.protocol.single_run import Heartbeat
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 T = TypeVar("T")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from taskgraph.checkpoints.beginning import differences
@@ -24,11 +23,11 @@ from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.snapshots.shared_parts import contents_of
 from taskgraph.snapshots.slot_file import Form
 from taskgraph.snapshots.slots import Refusal, SlotDir
-from taskgraph.system.once import is_first_on_host
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import LARGE_STATE, SavedParts
 from taskgraph.tasks.on_commit import CALLS
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class TaskFiles:
@@ -211,10 +210,10 @@ class CheckpointReader:
         return head.delivered
 
     def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
-        """Warn, once for a host, if the task began otherwise in the job that wrote the checkpoint."""
+        """Warn if the task began otherwise in the job that wrote the checkpoint."""
         differing = differences(replica.began, saved)
         self._has_warned = bool(differing)
-        if differing and is_first_on_host(f"{self._store.job} {name}"):
+        if differing:
             log.warning(
                 "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is "
                 "expected after an edit, or without a seed. If this is a different computation, give it another "
@@ -223,6 +222,7 @@ class CheckpointReader:
                 name,
                 replica.id,
                 few(differing),
+                extra={"subject": f"other values in {name}"},
             )
 
     def _manifest_of(self, name: Name) -> Manifest:

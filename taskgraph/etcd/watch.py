@@ -15,7 +15,6 @@ key ``run``: by its value and by the revision that created it.
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 import zlib
@@ -30,8 +29,9 @@ from taskgraph.etcd.channel import EtcdChannel, describe, pauses_between_attempt
 from taskgraph.etcd.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
 from taskgraph.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, STARTED, is_put_back
 from taskgraph.protocol.outage import is_lasting
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__, among_hosts=False)
 
 Keys = tuple[str, str]
 """The first of a range of keys, and the first one behind it."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -34,6 +33,7 @@ from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition,
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.system.launcher import Launched
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
@@ -47,7 +47,7 @@ _NOT_STARTED = (
     "ctx.on_commit in epoch 0 of task 0"
 )
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 before_start: list[Callable[[Job], None]] = []
 """Called with each job that is about to start. ``taskgraph replay`` takes over there."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 import shutil
@@ -40,6 +39,7 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import own_work
 from taskgraph.state.snapshot import LoopState
 from taskgraph.system.invocation import with_moves
+from taskgraph.system.once import shared_logger
 from taskgraph.system.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]
@@ -47,7 +47,7 @@ Meet = Callable[[str, int], int]
 
 _NAMES = 20
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class OutputMark(NamedTuple):

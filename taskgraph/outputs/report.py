@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 from collections.abc import Collection, Iterable, Mapping
@@ -16,10 +15,11 @@ from taskgraph.outputs.journal import FileJournal
 from taskgraph.outputs.logs import ChangeLogs
 from taskgraph.outputs.plan import UndoPlan
 from taskgraph.outputs.records import START
+from taskgraph.system.once import shared_logger
 
 _SHOWN = 5
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class FileReport:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import io
-import logging
 import os
 import stat
 import sys
@@ -23,6 +22,7 @@ from taskgraph.outputs.locks import opened
 from taskgraph.outputs.stash import Stash
 from taskgraph.state.adapter import instances_of, mark_as_scratch
 from taskgraph.state.origin import frame_of_program, own_work
+from taskgraph.system.once import shared_logger
 
 MOST_BYTES = 16 << 20
 """Of a larger file only the size is saved."""
@@ -31,7 +31,7 @@ MOST_FILES = 1000
 Contents = Mapping[str, tuple[bytes | int, bool]]
 """The content or the size of each file, and whether the loop has changed it, by path."""
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _OPEN_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 

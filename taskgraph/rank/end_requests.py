@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -15,8 +14,9 @@ from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.rank_listener import RankListener
+from taskgraph.system.once import shared_logger
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__, among_hosts=False)
 
 END_KNOWN_S = 5.0
 """How long to wait until etcd accepts the end of the job, or until the reason of an end is known, in seconds."""

@@ -68,6 +68,7 @@ from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resu
 from taskgraph.rank.start.skipped_jobs import note_beginning
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.rank.triage import Triage
+from taskgraph.rank.warning_claims import WarningClaims
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
@@ -82,7 +83,7 @@ from taskgraph.system.launcher import (
 from taskgraph.system.mpi import open_communicator, open_transport, require_threads
 from taskgraph.system.mpi_files import remove_own_segments
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
-from taskgraph.system.once import sharing_warnings
+from taskgraph.system.once import share_among_hosts, sharing_warnings
 from taskgraph.system.processes import Process, alive
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.transport import Handlers, Transport
@@ -270,6 +271,8 @@ def _run(
     # have its own etcd, by a heartbeat file in the store. A job without checkpoints has no such file.
     access = find_etcd(communicator, config, site, directory)
     coordinator = together(communicator, lambda: _join(config, site, access))
+    if len(set(site.hosts)) > 1:
+        share_among_hosts(WarningClaims(coordinator, site.rank).claim)
     heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
     with nullcontext() if heartbeat is None else closing(heartbeat):
         # Decide where the tasks run and from which state: snapshots of an earlier attempt, a checkpoint, or the

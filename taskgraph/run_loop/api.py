@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import types
 from collections.abc import Callable, Mapping
@@ -43,6 +42,7 @@ from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.patches import When
 from taskgraph.system.launcher import Launched, detect
 from taskgraph.system.mpi_finalize import replace_finalize, restore_finalize
+from taskgraph.system.once import shared_logger
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.warning_handler import name_warnings
 from taskgraph.tasks.task_messenger import MOST_TASKS
@@ -51,7 +51,7 @@ from taskgraph.watch.console.reporter import Reporter
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 class _LoopJob(BaseJob):

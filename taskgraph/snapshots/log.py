@@ -6,7 +6,6 @@ Each value goes into a curve at once, for display. With the option ``log`` it al
 
 from __future__ import annotations
 
-import logging
 import pickle
 import zlib
 from collections.abc import Iterable
@@ -25,9 +24,10 @@ from taskgraph.record.curves import curve_of
 from taskgraph.record.model import Curve
 from taskgraph.snapshots.log_file import CsvLog, Written, unique_name
 from taskgraph.snapshots.log_table import LogTable, UnreadableLog, field_of
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.on_commit import CommitCalls
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 WRITE_S, LONGEST_WRITE_S = 1.0, 60.0
 """The bounds of the time between two writes, which depends on their cost."""

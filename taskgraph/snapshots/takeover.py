@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import TaskId
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.task import Task
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 _Built = TypeVar("_Built")
 

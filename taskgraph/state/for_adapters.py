@@ -31,7 +31,10 @@ from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
 from taskgraph.state.origin import WITH_OWN_FILES, imported
 from taskgraph.state.register import register
+from taskgraph.system.once import shared_logger
 from taskgraph.tasks.device_memory import portable_reducers
+
+log = shared_logger(__name__)
 
 
 class Numbers(NamedTuple):
@@ -331,6 +334,11 @@ def without_drawing() -> Iterator[None]:
 def not_protected(subject: str, why: str, remedy: str) -> None:
     """Make a `taskgraph.steps` job report ``NOT PROTECTED: {subject} is {why}. {remedy}``, once per subject."""
     note_gap(Gap(subject, why, remedy))
+
+
+def warn(message: str) -> None:
+    """Log a warning through the ``taskgraph`` logger. If several ranks have the same one, only the first logs it."""
+    log.warning("%s", message)
 
 
 def require(tested: str, obj: object, *names: str) -> None:

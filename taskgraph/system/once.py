@@ -1,7 +1,8 @@
-"""Let one rank of a host say what all of them have found.
+"""Let one rank say what many of them have found.
 
-A rank claims a subject by binding an abstract socket, which waits for nobody and leaves nothing behind. Hosts do not
-agree with each other: a rank would have to wait for the answer, or risk dying with a warning that only it has.
+Within a host, a rank claims a subject by binding an abstract socket, which waits for nobody and leaves nothing behind.
+The winner then claims it among the hosts, if the job has a way to do that. Whenever a claim cannot be decided, the rank
+speaks: a repeated warning is better than a lost one.
 """
 
 from __future__ import annotations
@@ -13,29 +14,32 @@ import re
 import socket
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
+from taskgraph.system.launcher import rank_in
 from taskgraph.system.waiter.fork import parent_of_ranks
 from taskgraph.system.warning_handler import handlers_of
 
 _MAX_CLAIMS = 64
 """Each claim takes a file descriptor. Further subjects may be repeated."""
 
-_TASKS = re.compile(r"\btasks? \d+( and \d+)?")
+_WHO = re.compile(r"\b(tasks?|rank) \d+( and \d+)?")
 
 
 class _Claims:
-    """The subjects that this process speaks about, among the children of its launcher."""
+    """The subjects that this process speaks about."""
 
     def __init__(self, scope: str) -> None:
         self._scope = scope
         self._descriptors: dict[str, int] = {}
-        self._of_others: set[str] = set()
+        self._of_other_hosts: set[str] = set()
+        self.among_hosts: Callable[[str], bool] | None = None
 
-    def claim(self, subject: str) -> bool:
+    def claim(self, subject: str, *, among_hosts: bool = False) -> bool:
         """Return False only if another process is known to have claimed a subject."""
-        if subject in self._of_others:
+        if subject in self._of_other_hosts:
             return False
         if subject in self._descriptors:
             return True
@@ -47,8 +51,11 @@ class _Claims:
                     self._descriptors[subject] = claim.detach()
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                self._of_others.add(subject)
-        return subject not in self._of_others
+                return False
+        if among_hosts and self.among_hosts is not None and not self.among_hosts(subject):
+            self._of_other_hosts.add(subject)
+            return False
+        return True
 
     def release(self) -> None:
         while self._descriptors:
@@ -66,7 +73,7 @@ def is_first_on_host(subject: str) -> bool:
 
 @contextmanager
 def sharing_warnings(job: int) -> Iterator[None]:
-    """Let each `shared_logger` drop the repetitions of other ranks during a job, given its number in the program."""
+    """Give a job its own claims, so that it repeats the warnings of earlier jobs. `job` is its number."""
     _of_job.append(_Claims(f"job{job}"))
     try:
         yield
@@ -74,21 +81,34 @@ def sharing_warnings(job: int) -> Iterator[None]:
         _of_job.pop().release()
 
 
-def shared_logger(name: str) -> logging.Logger:
-    """Return a logger for warnings about the program, which any number of ranks may have.
+def share_among_hosts(claim: Callable[[str], bool]) -> None:
+    """Let the current job claim its warnings by a function too, which returns False if another host was first."""
+    _of_job[-1].among_hosts = claim
 
-    It drops a warning that another rank of the host has sent to the same place, even if that one named another task.
-    Pass ``extra={"about": ...}`` to tell warnings apart that read the same.
+
+def shared_logger(name: str, *, among_hosts: bool = True) -> logging.Logger:
+    """Return a logger for warnings that any number of ranks may have.
+
+    It drops a warning that another rank has sent to the same place, even if that one named another task or rank. Pass
+    ``extra={"about": ...}`` to tell warnings apart that read the same, or ``extra={"subject": ...}`` to compare that
+    instead of their text.
+
+    Parameters
+    ----------
+    among_hosts
+        False for warnings about etcd, on which the claims among hosts depend. Each host then has them once.
     """
     logger = logging.getLogger(name)
-    logger.addFilter(_is_news)
+    logger.addFilter(partial(_is_news, among_hosts=among_hosts))
     return logger
 
 
-def _is_news(record: logging.LogRecord) -> bool:
-    if not _of_job or record.levelno != logging.WARNING:
+def _is_news(record: logging.LogRecord, *, among_hosts: bool) -> bool:
+    # Without a launcher, the other children of this process's parent are unrelated programs.
+    if record.levelno != logging.WARNING or (not _of_job and rank_in(os.environ) is None):
         return True
     # Ranks may have their own log files, or discard their output. The repr of a handler has its file and its level.
     places = handlers_of(record), getattr(sys.stderr, "name", None)
-    warning = record.getMessage(), getattr(record, "about", None)
-    return _of_job[-1].claim(_TASKS.sub("task", repr(warning)) + repr(places))
+    warning = getattr(record, "subject", None) or record.getMessage(), getattr(record, "about", None)
+    claims = _of_job[-1] if _of_job else _of_process
+    return claims.claim(_WHO.sub("", repr(warning)) + repr(places), among_hosts=among_hosts)

@@ -1,6 +1,10 @@
 """A warning that many ranks have appears once, and one that a single rank has is not lost."""
 
 import re
+from unittest.mock import Mock
+
+from taskgraph.errors import CoordinatorError
+from taskgraph.rank.warning_claims import WarningClaims
 
 JOBS = """
 import logging, os, threading
@@ -55,3 +59,41 @@ def test_each_job_sends_a_warning_once_to_each_place(mpirun, tmp_path):
     assert len(tasks_named((tmp_path / "shared.log").read_text())) == 2
     for rank in range(3):
         assert tasks_named((tmp_path / f"{rank}.log").read_text()) == [rank]
+
+
+ON_SEPARATE_HOSTS = """
+import os
+from mpi4py import MPI
+import numpy as np
+import taskgraph as tg
+from taskgraph.protocol import loop_stride, pacing
+from taskgraph.system import once
+
+loop_stride.GROWTH, pacing.WORK_PER_COST = 1, 0  # a snapshot after each step
+once.parent_of_ranks = os.getpid  # as on separate machines, no rank sees the sockets of another
+
+comm, sent, total, request = MPI.COMM_WORLD, np.ones(1), np.zeros(1), None
+for step in tg.steps(4):
+    if request is not None:
+        request.Wait()
+    request = comm.Iallreduce(sent, total) if step == 1 else None
+    if step == 2:
+        tg.adapters.warn("of all ranks")
+        tg.adapters.warn("of the last rank" if comm.rank == 2 else "of the other ranks")
+"""
+
+
+def test_hosts_agree_on_who_logs_a_warning(mpirun, tmp_path):
+    env = {"TASKGRAPH_RANKS_PER_HOST": "1"}
+    done = mpirun.run(ON_SEPARATE_HOSTS, ranks=3, cwd=tmp_path, env=env)
+    assert done.status == 0, done
+    for warning in "cannot be saved now", "of all ranks", "of the last rank", "of the other ranks":
+        assert done.stderr.count(warning) == 1, done
+
+
+def test_a_warning_is_logged_if_etcd_does_not_answer_and_only_the_first_one_waits():
+    coordinator = Mock(**{"write.side_effect": CoordinatorError("no answer")})
+    claims = WarningClaims(coordinator, 0)
+    assert claims.claim("first")
+    assert claims.claim("second")
+    assert coordinator.write.call_count == 1

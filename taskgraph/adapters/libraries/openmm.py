@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from taskgraph.adapters import wrap
+from taskgraph.adapters import warn, wrap
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register
 
@@ -20,7 +19,6 @@ _BAROSTAT = (
     "uninterrupted run"
 )
 
-log = logging.getLogger(__name__)
 _xml = sys.modules["openmm"].XmlSerializer
 
 
@@ -45,7 +43,7 @@ def _restore(context: Any, state: dict[str, Any]) -> None:
         if _xml.serialize(system) != state["system"]:
             raise UsageError("the System differs from the saved one in more than the parameters of its forces")
     if any("Barostat" in type(force).__name__ for force in system.getForces()):
-        log.warning(_BAROSTAT)
+        warn(_BAROSTAT)
     context.loadCheckpoint(state["checkpoint"])
     for name, value in state["integrator"].items():
         getattr(context.getIntegrator(), f"set{name}")(value)

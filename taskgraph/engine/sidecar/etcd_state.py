@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.outage import gives_up
+from taskgraph.system.once import shared_logger
 from taskgraph.system.rank_status import OVER, RankStatusTable
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__, among_hosts=False)
 
 OVER_S = 3.0
 """Seconds for which the other ranks of this host may know that the job is over while this sidecar does not. Until then,

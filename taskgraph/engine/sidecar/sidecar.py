@@ -7,7 +7,6 @@ tests need neither threads nor sleeps.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
@@ -29,10 +28,11 @@ from taskgraph.ids import Generation, Host, Rank, SidecarId
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.reasons import Reason
 from taskgraph.protocol.tombstone import Evidence, RunningCode
+from taskgraph.system.once import shared_logger
 from taskgraph.system.processes import clock_of_machine
 from taskgraph.system.rank_status import OVER, RankStatusTable
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__, among_hosts=False)
 
 POLL_S = 0.5
 """The longest time that the loop waits for events, in seconds. State that sends no event is checked this often."""
@@ -252,7 +252,9 @@ class Sidecar:
         if self.over:
             return
         if isinstance(event, Unreachable):
-            log.warning("etcd is not responding; the job continues without it: %s", event.why)
+            log.warning(
+                "etcd is not responding; the job continues without it: %s", event.why, extra={"subject": "outage"}
+            )
         else:
             log.warning("etcd is responding again")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -33,11 +32,12 @@ from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
 from taskgraph.snapshots.definition import Conclude, JobDefinition
+from taskgraph.system.once import shared_logger
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-log = logging.getLogger(__name__)
+log = shared_logger(__name__)
 
 
 def first_decision(

@@ -10,7 +10,6 @@ from __future__ import annotations
 import collections
 import io
 import itertools
-import logging
 import multiprocessing
 import os
 import pickle
@@ -28,11 +27,9 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, checksum
+from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, checksum, warn
 from taskgraph.adapters.libraries.torch.tensors import digest_of, torch
 from taskgraph.adapters.loaders import SourceParts
-
-log = logging.getLogger(__name__)
 
 _METHODS = "_reset", "_next_index", "_next_data", "_shutdown_workers"
 """What `Batches` needs of PyTorch's iterator."""
@@ -41,9 +38,9 @@ _LONGEST_LOG = 16 << 20
 
 
 def say_reloading(count: int, why: str) -> None:
-    """Tell the user why a resume takes long. One rank speaks for all."""
-    if count and os.environ.get("RANK", "0") == "0":
-        logging.getLogger(__name__).warning("a DataLoader loads %d batches again, because %s", count, why)
+    """Tell the user why a resume takes long."""
+    if count:
+        warn(f"a DataLoader loads {count} batches again, because {why}")
 
 
 def checksum_of_batch(batch: object) -> int:
@@ -291,7 +288,7 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
             start = replace(saved, states=list(saved.first_states), count=0, log=bytearray())
             if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] * self._is_map_style, saved):
                 return
-        log.warning(
+        warn(
             "the workers of a DataLoader did not reproduce their earlier batches, so the result differs from that of "
             "an uninterrupted run. Seed the data set's random number generators, and keep no other state in it"
         )
