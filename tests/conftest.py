@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 from collections.abc import Iterator, Mapping, Sequence
@@ -44,6 +45,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Set the markers by which the targets of the Makefile choose their tests."""
     selection.mark(items)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collected tests out of later garbage collections, which would each walk all of them."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

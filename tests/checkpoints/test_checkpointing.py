@@ -142,7 +142,6 @@ def test_after_a_job_that_has_finished_the_next_begins_afresh(job):
     assert_right(done, EPOCHS)
 
 
-@pytest.mark.essential
 def test_where_all_copies_of_a_task_are_lost_the_same_run_goes_back_to_the_checkpoint(job):
     faults = "; ".join(str(kill_host(number, epoch=27)) for number in (1, 2))  # tasks 1 and 2, and all their copies
     done = job.run(ranks=4, ranks_per_host=1, faults=faults, pause_s=0.02)

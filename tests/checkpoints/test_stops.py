@@ -111,7 +111,6 @@ def test_ctrl_c_in_a_terminal_loses_no_step(tmp_path):
     assert step_named(done) > AT
 
 
-@pytest.mark.essential
 def test_sigterm_to_all_processes_at_once_loses_no_step(tmp_path):
     with started("taskgraph run", tmp_path, "long step") as job:
         waiting_pid(job)

@@ -73,6 +73,7 @@ def test_results_are_the_same_to_the_bit_on_any_number_of_ranks(num_tasks, edges
     assert result(ranks) == result(1)
 
 
+@pytest.mark.slow
 @pytest.mark.soak_except(1)
 @on_any_ranks
 @settings(max_examples=25)

@@ -15,7 +15,6 @@ LEASE_S = 2.0
 SHORT_LEASE = {"TASKGRAPH_LEASE_S": str(LEASE_S)}
 
 
-@pytest.mark.essential
 @pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("fate", "words"),
@@ -50,7 +49,6 @@ def test_a_rank_that_holds_the_gil_for_long_is_not_called_dead(mpirun):
     assert "lost" not in done.stderr
 
 
-@pytest.mark.essential
 def test_a_stopped_rank_is_replaced_and_does_not_hold_up_the_end(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[12, 0.01, f"1:5:signal={signal.SIGSTOP}"], ulfm=True, timeout_s=LIMIT_S)
     assert_right(done, 12)

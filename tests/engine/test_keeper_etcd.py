@@ -32,7 +32,6 @@ def there(tmp_path: Path) -> Iterator[Machine]:
     there.close()
 
 
-@pytest.mark.essential
 def test_a_keeper_that_is_killed_comes_back_with_etcd_and_its_data(there: Machine) -> None:
     host = there.host(1)
     there.rank(host)

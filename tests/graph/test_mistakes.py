@@ -164,7 +164,6 @@ def test_a_fault_of_ours_on_one_rank_while_the_job_starts_ends_it(mpirun):
     assert "rank 1: the job could not start: OSError: no room for a fault" in line
 
 
-@pytest.mark.essential
 def test_a_cycle_over_ranks_is_found_and_named(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=["cycle"])
     assert done.status == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+import taskgraph as tg
 from taskgraph.testing.loopback import LoopbackPort
 from tests.jobs import run
 
@@ -31,7 +32,7 @@ def test_a_pipeline_fills_at_once_and_each_task_keeps_its_order():
 
 @pytest.mark.parametrize(("changes_at", "transfers"), [((), 2), ((400,), 2), (range(300, 600), 300)])
 def test_an_array_for_many_tasks_of_a_rank_crosses_once_unless_it_changes(monkeypatch, changes_at, transfers):
-    readers, arrays, got, send = range(300, 600), [], {}, LoopbackPort.send
+    readers, arrays, got, send = range(300, 600), [], tg.scratch({}), LoopbackPort.send
 
     def counting(port, channel, epoch, value, copy):
         arrays.append(type(value) is np.ndarray)

@@ -33,7 +33,6 @@ def right():
     return sorted(said(alone.stdout, "result"))
 
 
-@pytest.mark.essential
 def test_a_large_state_is_saved_rarely_and_a_kill_leaves_its_bits_and_makes_each_call_once(mpirun, tmp_path):
     arguments = ["--trace", "--calls", "--kill-at", "200"]
     done = mpirun.run(PROGRAM, args=arguments, ranks=2, ulfm=True, env=TWO_HOSTS, cwd=tmp_path)

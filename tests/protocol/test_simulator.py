@@ -33,6 +33,7 @@ def play_for_a_while(start: int, step: int, seconds: float) -> list[tuple[int, s
     return wrong
 
 
+@pytest.mark.slow
 def test_no_schedule_breaks_an_invariant() -> None:
     workers = min(2, os.cpu_count() or 1)
     with ProcessPoolExecutor(workers, get_context("spawn")) as pool:  # earlier tests may have left threads
@@ -41,6 +42,7 @@ def test_no_schedule_breaks_an_invariant() -> None:
     assert not wrong, story(smallest(schedule(wrong[0][0])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_without_a_rule_the_simulator_finds_that_something_goes_wrong(name: str) -> None:
     mutation = MUTATIONS[name]

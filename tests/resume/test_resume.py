@@ -213,7 +213,6 @@ UNDER_MPI = """
 """
 
 
-@pytest.mark.essential
 def test_under_mpi_a_finished_loop_goes_on_with_another_deck_and_survives_a_kill(mpirun, tmp_path):
     (tmp_path / "deck.json").write_text('{"nu": 1, "steps": 10}')
     assert mpirun.run(UNDER_MPI, ranks=2, cwd=tmp_path).stdout == "80.0\n"

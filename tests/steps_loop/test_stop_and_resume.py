@@ -94,7 +94,6 @@ def test_another_input_deck_is_refused(tmp_path):
     assert "deck has changed, and so rate begins as 5.0, not 1.0" in done.stderr
 
 
-@pytest.mark.essential
 def test_an_error_is_not_launched_again_and_leaves_a_checkpoint(tmp_path):
     source = """
         total = 0

@@ -17,7 +17,6 @@ SUMS = """
 """
 
 
-@pytest.mark.essential
 def test_a_script_without_functions_keeps_its_variables_files_and_calls(tmp_path):
     (tmp_path / "plain").mkdir(), (tmp_path / "protected").mkdir()
     for name in ("plain", "protected"):
