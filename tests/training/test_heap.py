@@ -50,7 +50,7 @@ print(kept, is_kept())
     [
         ([], {}, [False, True, True]),
         (["scarce"], {}, [False, True, False]),
-        ([], {"MALLOC_MMAP_MAX_": "65536"}, [False, False, False]),
+        ([], {"MALLOC_MMAP_THRESHOLD_": "33554432", "MALLOC_TRIM_THRESHOLD_": "67108864"}, [False, False, False]),
     ],
     ids=["by default", "until memory is scarce", "not against the user's settings"],
 )
