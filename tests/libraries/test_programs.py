@@ -26,14 +26,18 @@ ENV = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_HUB_OFFLINE": "1",
 }
-# Goes before a program: in the first run it gets the signal of a time limit in step 9.
+# Goes before a program: in the first run it gets the signal of a time limit in step 9. The job stops a little later,
+# so the remaining steps are slowed down. Otherwise a quick program could reach its end first.
 STOPPING = """\
 import os, signal
+from time import sleep
 from taskgraph import trace
 
 def stop(point, what):
-    if point == "step" and what[0] == 9 and "JOB_STOPS" in os.environ:
-        os.kill(os.getpid(), signal.SIGUSR1)
+    if point == "step" and what[0] >= 9 and "JOB_STOPS" in os.environ:
+        if what[0] == 9:
+            os.kill(os.getpid(), signal.SIGUSR1)
+        sleep(0.1)
 
 trace.hook = stop
 """
