@@ -108,7 +108,15 @@ def _is_news(record: logging.LogRecord, *, among_hosts: bool) -> bool:
     if record.levelno != logging.WARNING or (not _of_job and rank_in(os.environ) is None):
         return True
     # Ranks may have their own log files, or discard their output. The repr of a handler has its file and its level.
-    places = handlers_of(record), getattr(sys.stderr, "name", None)
+    places = handlers_of(record), getattr(sys.stderr, "name", None), _is_stderr_discarded()
     warning = getattr(record, "subject", None) or record.getMessage(), getattr(record, "about", None)
     claims = _of_job[-1] if _of_job else _of_process
     return claims.claim(_WHO.sub("", repr(warning)) + repr(places), among_hosts=among_hosts)
+
+
+def _is_stderr_discarded() -> bool:
+    """Return whether the descriptor is closed or leads to /dev/null, which the name of `sys.stderr` does not show."""
+    try:
+        return os.path.samestat(os.fstat(2), os.stat(os.devnull))
+    except OSError:
+        return True

@@ -97,3 +97,23 @@ def test_a_warning_is_logged_if_etcd_does_not_answer_and_only_the_first_one_wait
     assert claims.claim("first")
     assert claims.claim("second")
     assert coordinator.write.call_count == 1
+
+
+SILENCED = """
+import os
+from mpi4py import MPI
+import taskgraph as tg
+
+comm = MPI.COMM_WORLD
+if comm.rank == 1:
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+for step in tg.steps(2):
+    if comm.rank == 1 - step:  # the silenced rank is first
+        tg.adapters.warn("of both ranks")
+    comm.Barrier()
+"""
+
+
+def test_a_rank_whose_standard_error_is_discarded_does_not_speak_for_the_others(mpirun, tmp_path):
+    done = mpirun.run(SILENCED, ranks=2, cwd=tmp_path)
+    assert (done.status, done.stderr.count("of both ranks")) == (0, 1), done
