@@ -103,7 +103,7 @@ class CheckpointRounds:
         self._run = run
         self._catalog = catalog
         self._coordinator = coordinator
-        self._progress = progress
+        self.progress = progress
         self.gate = gate
         self._clock = clock
         self._generation = self._root = -1
@@ -188,6 +188,8 @@ class CheckpointRounds:
         self._measure(now)
         self.gate.is_awaited = False
         self.enter(decision)
+        if self.schedule.is_last_call(self.progress()):
+            self.hurry()
         try:
             if self._unannounced is not None:
                 self._announce(self._unannounced)
@@ -226,7 +228,7 @@ class CheckpointRounds:
         """Measure how many epochs the job finishes per second."""
         at, epoch, _ = self._rate
         if now - at >= 4 * POLL_S:
-            reached = self._progress()
+            reached = self.progress()
             self._rate = (now, reached, max(reached - epoch, 0) / (now - at))
 
     # ---- a round ----
@@ -240,9 +242,9 @@ class CheckpointRounds:
         every = self._config.checkpoint_every
         ahead = math.ceil(self._ahead_s * self._rate[2])
         if every == "auto" or self._is_hurried:
-            boundary = self.gate.reserve(next_boundary(self._progress(), ahead, self._config.snapshot_grid or 1))
+            boundary = self.gate.reserve(next_boundary(self.progress(), ahead, self._config.snapshot_grid or 1))
         else:
-            boundary = next_boundary(self._progress(), ahead, every)
+            boundary = next_boundary(self.progress(), ahead, every)
         if self._config.epochs is not None and boundary >= self._config.epochs:
             self.schedule.due = math.inf
             return _AGAIN_S

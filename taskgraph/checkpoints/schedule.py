@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 
+from taskgraph.checkpoints.deadline import DEADLINE
 from taskgraph.config import Config
 from taskgraph.ids import Epoch
-from taskgraph.protocol.checkpoints import Name, interval_s
+from taskgraph.protocol.checkpoints import MARGIN_S, Name, interval_s, lead_s
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +33,8 @@ class CheckpointSchedule:
     ----------
     clock
         A monotonic clock, in seconds.
+    seconds_left
+        Returns the time until the batch system ends the job.
 
     Attributes
     ----------
@@ -42,8 +46,14 @@ class CheckpointSchedule:
         The number of failures since the last complete checkpoint.
     """
 
-    def __init__(self, config: Config, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, config: Config, clock: Callable[[], float], seconds_left: Callable[[], float] = DEADLINE.seconds_left
+    ) -> None:
         self._config = config
+        self._seconds_left = seconds_left
+        self._longest_s: float | None = None
+        self._first: tuple[float, Epoch] | None = None
+        self._last_call_at = -math.inf
         self._clock = clock
         self.due = 0.0
         self.cost_s: float | None = None
@@ -58,8 +68,25 @@ class CheckpointSchedule:
     def completed(self, began: float) -> None:
         """Schedule the next checkpoint after a complete one, which was begun at this time."""
         self.cost_s = self._clock() - began
+        self._longest_s = max(self._longest_s or 0.0, self.cost_s)
         self.due = began + self._interval_s(self.cost_s)
         self.failures = 0
+
+    def is_last_call(self, epoch: Epoch) -> bool:
+        """Return True if a checkpoint has to be asked for now to be complete before the time limit.
+
+        That is the case once, and again if a measured cost or a longer limit has moved this moment into the future.
+        """
+        now, left_s = self._clock(), self._seconds_left()
+        since, first = self._first = self._first or (now, epoch)
+        if left_s == math.inf:
+            return False
+        epoch_s = (now - since) / max(epoch - first, 1)
+        due = now + left_s - lead_s(self._longest_s, epoch_s, now - since + left_s)
+        if now < due or due < self._last_call_at + MARGIN_S:
+            return False
+        self._last_call_at = now
+        return True
 
     def _interval_s(self, cost_s: float) -> float:
         if self._config.checkpoint_every_s is not None:

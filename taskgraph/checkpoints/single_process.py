@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
+from typing import NoReturn, TypeAlias
 
 from greenlet import getcurrent
 
@@ -39,10 +39,10 @@ from taskgraph.protocol.stopping import (
     Amend,
     Locate,
     Stop,
+    after_signal,
     as_it_is,
     epoch_at,
     saved_before_error,
-    wait_after,
 )
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import Replicas
@@ -108,7 +108,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._watcher: threading.Thread | None = None
         self._forced: Ending | None = None
         """The ending of a job that does not wait for another checkpoint."""
-        self._is_overdue = self._is_stuck = False
+        self._is_overdue = self._is_stuck = self._is_damaged = False
 
     def open(self) -> None:
         """Begin to handle signals."""
@@ -135,13 +135,15 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def stop(self, why: str) -> None:
         """See `Requests`. Raises JobEnded."""
-        stop = self._begin_stop(StopRequested(0, why))
+        self._end_with_recent(self._begin_stop(StopRequested(0, why)), why)
+
+    # ---- stopping early ----
+
+    def _end_with_recent(self, stop: Stop, why: str) -> NoReturn:
         with self._at_boundary:
             self._closed.set()
             newest = self._catalog.newest if self._write_recent() else None
         raise JobEnded(stop.ending(newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest))
-
-    # ---- stopping early ----
 
     def _begin_stop(self, request: StopRequested) -> Stop:
         def amend(ending: Ending, boundary: Epoch) -> Ending:
@@ -149,7 +151,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
         return Stop(request, self._clock(), self._config.stop_timeout_s, self._locate, amend, self._config.needs)
 
-    def _on_signal(self, number: signal.Signals) -> None:
+    def _on_signal(self, number: signal.Signals, is_damaged: bool) -> None:
         """Request a checkpoint of the next boundary, and the end of the job.
 
         Raises
@@ -165,7 +167,8 @@ class SingleProcessCheckpoints(NoSnapshots):
                 raise JobEnded(self._forced)
             return
         self._num_signals += 1
-        request = StopRequested(0, f"it received {number.name}", self._num_signals, wait_after(number))
+        self._is_damaged |= is_damaged
+        request = after_signal(0, number, self._num_signals, is_damaged=is_damaged)
         self._schedule.due = 0.0
         if self._stop is None:
             self._stop = self._begin_stop(request)
@@ -229,6 +232,9 @@ class SingleProcessCheckpoints(NoSnapshots):
             The job was told to end, and has a checkpoint. What waits for the commit of this boundary, such as calls of
             `on_commit`, is part of the checkpoint, and left to the next run.
         """
+        self._signals.note_epoch(order.boundary)
+        if self._stop is not None and self._is_damaged:
+            self._end_with_recent(self._stop, "")
         with self._at_boundary:
             self._boundary = order.boundary
             self._wait_before_stop()
@@ -288,7 +294,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _is_due(self, boundary: Epoch) -> bool:
         every = self._config.checkpoint_every
-        if boundary == self._asked_for:
+        if boundary == self._asked_for or self._schedule.is_last_call(boundary):
             return True
         if every == "auto" or self._schedule.failures or self._stop is not None:
             return self._clock() >= self._schedule.due

@@ -1,35 +1,82 @@
-"""Handle SIGUSR1 and SIGTERM, which batch systems send to a rank before they end a job.
+"""Handle SIGUSR1, SIGUSR2 and SIGTERM, which batch systems send to a rank before they end a job.
 
 The handlers are installed while a job with checkpoints runs. They do not replace handlers that the program has set. The
 handler makes a single call; another thread does the rest.
 
 A process that the program forks gets the default handlers back: `multiprocessing` ends its workers by SIGTERM.
+
+Such a signal usually reaches all processes of the job. If an epoch is waiting for an external solver, it sees that
+solver fail, and may go on with a NaN or half an output file. So the handler also says whether the rank has subprocesses
+that the signal may have hit.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 
-TAKEN = (signal.SIGUSR1, signal.SIGTERM)
+from taskgraph.protocol.stopping import WARNINGS
+from taskgraph.system.processes import Process, descendants, signal_mask
+
+TAKEN = (*WARNINGS, signal.SIGTERM)
 
 _forking = threading.local()
 
 
-class StopSignals:
-    """Calls `stop` with each of the signals that arrives."""
+class Subprocesses:
+    """Tells whether a signal to all processes of the job may have hit a subprocess of the current epoch.
 
-    def __init__(self, stop: Callable[[signal.Signals], None]) -> None:
+    Python runs a handler only when the call that was under way has returned, and `os.system` has reaped its child by
+    then. What is left of such a child is its share in the resource usage of all children, which is therefore sampled.
+    """
+
+    def __init__(self) -> None:
+        self.begin()
+
+    def begin(self) -> None:
+        """Forget the children that have ended so far."""
+        self._epoch = -1
+        self._before_epoch = self._latest = _reaped()
+
+    def note_epoch(self, epoch: int) -> None:
+        """Take a sample, given the current epoch. Rare samples only let children of earlier epochs count too."""
+        if epoch != self._epoch:
+            self._epoch, self._before_epoch = epoch, self._latest
+        self._latest = _reaped()
+
+    def may_be_hit(self, number: int) -> bool:
+        """Return whether a child has ended during this epoch, or a subprocess does not ignore a signal."""
+        exposed = (one for one in descendants(Process.current()) if number not in signal_mask(one, "SigIgn"))
+        return any(exposed) or _reaped() != self._before_epoch
+
+
+def _reaped() -> int:
+    """Return a number that grows with each child that has been waited for: no process is without page faults."""
+    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
+
+
+SUBPROCESSES = Subprocesses()
+
+
+class StopSignals:
+    """Calls `stop` with each of the signals that arrives, and with whether it may have damaged the current epoch."""
+
+    def __init__(self, stop: Callable[[signal.Signals, bool], None]) -> None:
         self._stop = stop
+        self.note_epoch = SUBPROCESSES.note_epoch
 
     def open(self) -> None:
         """Install the handlers. Does nothing outside of the main thread, where Python does not allow it."""
+        SUBPROCESSES.begin()
         if threading.current_thread() is threading.main_thread():
+            # Python does not know the handlers that compiled code sets later, such as `faulthandler.register`.
+            is_taken = signal.SIGUSR2 in signal_mask(Process.current(), "SigCgt")
             for number in TAKEN:
-                if signal.getsignal(number) is signal.SIG_DFL:
+                if signal.getsignal(number) is signal.SIG_DFL and not (number == signal.SIGUSR2 and is_taken):
                     signal.signal(number, self)
 
     def close(self) -> None:
@@ -41,7 +88,7 @@ class StopSignals:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Handle a signal."""
-        self._stop(signal.Signals(number))
+        self._stop(signal.Signals(number), SUBPROCESSES.may_be_hit(number))
 
 
 def _handled() -> list[signal.Signals]:

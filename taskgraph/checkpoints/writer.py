@@ -39,11 +39,14 @@ from taskgraph.protocol.etcd_keys import (
     StopRequested,
 )
 from taskgraph.protocol.history import History
-from taskgraph.protocol.stopping import Amend, saved_before_error, wait_after
+from taskgraph.protocol.stopping import Amend, after_signal, saved_before_error
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.slots import SlotDir
 
 log = logging.getLogger(__name__)
+
+_LOOK_S = 1.0
+"""How often the thread looks at the time limit and at the rank's subprocesses, in seconds."""
 
 
 class CheckpointThread:
@@ -101,6 +104,7 @@ class CheckpointThread:
         self._failed: CheckpointFailed | None = None
         self._writing_s = 0.0
         self._prepare: Callable[[], None] = lambda: None
+        self._discard_epoch: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
         self._stop_request: StopRequested | None = None
         self._stops_requested = 0
@@ -150,11 +154,17 @@ class CheckpointThread:
             self._heartbeat.mark_begun()
 
     def _enter(self, decision: Decision, history: History) -> None:
+        if self._decision is not None and len(decision.ranks_of) < len(self._decision.ranks_of):
+            self.save_soon()  # the job has fewer copies now, and Slurm may end it for the lost host
         self._decision, self._history = decision, history
         requested = self._requested
         is_current = requested is not None and requested.generation == decision.generation
         self._want(requested if is_current else first_wanted(decision, self._config))
         self._news.set()
+
+    def on_damage(self, discard_epoch: Callable[[], None]) -> None:
+        """Set the function that keeps the current epoch from being committed, if a signal may have damaged it."""
+        self._discard_epoch = discard_epoch
 
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""
@@ -276,9 +286,9 @@ class CheckpointThread:
                 self._reports.append(event)
         self._news.set()
 
-    def save_now(self) -> None:
-        """Handle the user's request for a checkpoint. Each rank gets it, and the root acts on it."""
-        self._is_asked = self._is_root
+    def save_soon(self) -> None:
+        """Write a checkpoint of the next boundary. Each rank may be asked for that, and the root acts on it."""
+        self._is_asked = True
         self._news.set()
 
     def _want(self, wanted: CheckpointWanted | None) -> None:
@@ -290,14 +300,15 @@ class CheckpointThread:
     def _run_thread(self) -> None:
         wait_s = math.inf
         while not self._closing:
-            self._news.wait(min(wait_s, 60.0))
+            self._news.wait(min(wait_s, _LOOK_S))
             self._news.clear()
+            self._signals.note_epoch(self._rounds.progress())
             try:
                 wait_s = self.run_once()
             except Exception:  # an error here must not end the job
                 log.exception("internal error while writing checkpoints; the job continues")
                 self._rounds.gate.open()
-                wait_s = 60.0
+                self._news.wait(60.0)
         if self._finished and self._decision is not None:
             self._write_end(self._decision)
 
@@ -309,13 +320,14 @@ class CheckpointThread:
         """Do what is due. Return the number of seconds until the next call is needed, if no event arrives before."""
         with self._changing:
             decision, history, wanted = self._decision, self._history, self._wanted
+            if is_asked := self._is_asked and decision is not None:
+                self._is_asked = False
         if decision is None or self._closing:
             return math.inf
         wait_s = math.inf if self._stop_request is None else self._send_stop_request(self._stop_request)
         if decision.live[0] == self._rank:  # before the write, so that the measured cost of a checkpoint includes it
             self._rounds.enter(decision)
-            if self._is_asked:
-                self._is_asked = False
+            if is_asked:
                 self._rounds.hurry()
             while self._reports and self._save_generation <= decision.generation:  # else a request would be dropped
                 self._rounds.on_report(self._reports.popleft())
@@ -394,12 +406,12 @@ class CheckpointThread:
         nbytes = sum(one.size for one in self._slots.inventory() if one.boundary == name.boundary)
         return self._rounds.await_final_base(name) if nbytes >= PIECE_BYTES else None
 
-    def _request_stop(self, number: signal.Signals) -> None:
+    def _request_stop(self, number: signal.Signals, is_damaged: bool) -> None:
         """Request the end of the job. Called in a signal handler."""
+        if is_damaged:
+            self._discard_epoch()
         self._stops_requested += 1
-        self._stop_request = StopRequested(
-            self._rank, f"it received {number.name}", self._stops_requested, wait_after(number)
-        )
+        self._stop_request = after_signal(self._rank, number, self._stops_requested, is_damaged=is_damaged)
         self._news.set()
 
     def _send_stop_request(self, asked: StopRequested) -> float:

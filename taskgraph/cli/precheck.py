@@ -20,6 +20,7 @@ from taskgraph.outputs.places import PASSING
 from taskgraph.outputs.records import HOME
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import STOPPING
+from taskgraph.protocol.stopping import WARNINGS
 from taskgraph.protocol.verdict import Assurance, CheckResult, ResumeVerdict, changes
 from taskgraph.record.words import duration
 from taskgraph.system.driver_source import driver_of
@@ -35,7 +36,7 @@ class CheckInterrupted(BaseException):
     """A signal has ended the check. `status` is that for ``taskgraph run``."""
 
     def __init__(self, number: int) -> None:
-        self.status = STOPPED_EARLY if number == signal.SIGUSR1 else 128 + number
+        self.status = STOPPED_EARLY if number in WARNINGS else 128 + number
 
 
 def precheck(check: CommandCheck, config: Config | None) -> CheckResult | None:

@@ -23,6 +23,7 @@ from taskgraph.pools.remote import RemoteExecutor
 from taskgraph.pools.running import CallRunner, outcome_of, outcome_of_error, sequential_joblib
 from taskgraph.pools.settings import ModuleSettings, SettingsOfCalls, compare_with_script
 from taskgraph.pools.sources import ImportWatch
+from taskgraph.protocol.stopping import WARNINGS
 from taskgraph.state import random_state, seeds
 from taskgraph.system.warning_handler import name_warnings
 
@@ -49,10 +50,10 @@ def serve(descriptor: int) -> None:
 
 
 def _survive_stop_signals() -> None:
-    # Subprocesses inherit an ignored signal, but not a handler. They should survive SIGUSR1 too, whereas a call must
+    # Subprocesses inherit an ignored signal, but not a handler. They should survive a warning too, whereas a call must
     # still be able to terminate them.
     for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN if number == signal.SIGUSR1 else lambda number, frame: None)
+        signal.signal(number, signal.SIG_IGN if number in WARNINGS else lambda number, frame: None)
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 

@@ -26,7 +26,7 @@ from taskgraph.system.launcher import LAUNCHERS_OWN, LONE_RANK
 from taskgraph.system.processes import blocked, tied
 from taskgraph.system.thread_variables import USUAL
 
-STOP_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 """Launchers and batch systems send these to all processes, but only the rank may act on them."""
 
 _LENGTH = struct.Struct("<Q")

@@ -250,6 +250,10 @@ KEEP = 2
 MAX_BASE_AGE_S = 86400.0
 """No checkpoint builds on an older one. Scratch filesystems purge files by age, and would take the base of them all."""
 
+MARGIN_S = 10.0
+"""How long before a time limit the last checkpoint should be complete, in seconds."""
+_UNMEASURED_LEAD_S = 600.0
+
 LARGE_BASE = 16 << 20
 """Up to this size of the base, in bytes, the first and the final checkpoint of a run contain the whole state."""
 
@@ -405,6 +409,22 @@ def interval_s(cost_s: float, mtbf_s: float) -> float:
         return mtbf_s
     share = cost_s / (2 * mtbf_s)
     return max(math.sqrt(2 * cost_s * mtbf_s) * (1 + math.sqrt(share) / 3 + share / 9) - cost_s, cost_s)
+
+
+def lead_s(cost_s: float | None, epoch_s: float, length_s: float) -> float:
+    """Return how long before a time limit a job asks for its last checkpoint, in seconds.
+
+    Parameters
+    ----------
+    cost_s
+        The longest time that a checkpoint has taken. None: there was none, so this one is early and measures it.
+    epoch_s
+        The duration of an epoch. The current one has to end, and two more may until its snapshot is safe.
+    length_s
+        The time that the job had when it started.
+    """
+    writing_s = min(length_s / 4, _UNMEASURED_LEAD_S) if cost_s is None else 2 * cost_s
+    return max(writing_s, 0.0) + 3 * epoch_s + MARGIN_S
 
 
 def few(numbers: Collection[int] | Collection[str]) -> str:

@@ -103,12 +103,15 @@ class StopRequested:
         How often this rank was asked.
     wait_s
         How long the job may wait for its next boundary, in seconds.
+    is_damaged
+        Whether the rank will not finish its epoch, because the signal may have killed its subprocesses too.
     """
 
     rank: Rank
     why: str
     count: int = 1
     wait_s: float = math.inf
+    is_damaged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,8 +193,8 @@ def _read_checkpoint(what: str, value: bytes) -> JobEvent | None:
                     int(boundary), int(generation), bool(at_once), Name.read(base) if base else None
                 )
             case "pause":
-                rank, why, count, wait_s = json.loads(value)
-                return StopRequested(int(rank), str(why), int(count), float(wait_s))
+                rank, why, count, wait_s, is_damaged = json.loads(value)
+                return StopRequested(int(rank), str(why), int(count), float(wait_s), bool(is_damaged))
             case "save":
                 boundary, generation = json.loads(value)
                 return SaveRequested(int(boundary), int(generation))
@@ -376,7 +379,9 @@ def request_stop(asked: StopRequested) -> Write:
     Of equal requests the first counts: a batch system signals all ranks, and each key wakes all of them.
     """
     key = f"{STOP}/{asked.count} {asked.wait_s} {asked.why}"
-    return Write({key: json.dumps([asked.rank, asked.why, asked.count, asked.wait_s]).encode()}, (key,))
+    return Write(
+        {key: json.dumps([asked.rank, asked.why, asked.count, asked.wait_s, asked.is_damaged]).encode()}, (key,)
+    )
 
 
 def request_key(request: JobRequest) -> str:

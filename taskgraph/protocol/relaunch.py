@@ -33,7 +33,7 @@ FRUITLESS = 3
 """The job ends after this many relaunches in a row without progress."""
 
 
-STOPPING = (signal.SIGUSR1, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+STOPPING = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Signals that make a job stop early if it can: it writes a checkpoint and ends."""
 ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Signals after which the job must end."""

@@ -5,6 +5,7 @@
 3. At the deadline it ends with what it has written.
 4. A job that has no state yet goes on until it has. Only a second signal ends it.
 5. If the checkpoint cannot be written, the job goes on and tries again. A second signal then ends it without one.
+6. An epoch that the signal may have damaged is never finished. The job does not wait for it, and cannot go on either.
 
 `Stop` decides all of that, for a job in one process and for the root of a larger one. They only carry it out.
 """
@@ -17,12 +18,14 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
-from taskgraph.ids import Epoch
+from taskgraph.ids import Epoch, Rank
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import StopRequested
 
+WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
+"""The signals by which a batch system announces the end of a job in good time."""
 PATIENCE_S = 0.5
 """How long a job waits for its next boundary before it writes the one before, in seconds."""
 TERM_S = 15.0
@@ -45,7 +48,16 @@ def wait_after(number: int, left_s: float = math.inf) -> float:
     left_s
         The time until the batch system ends the job. Half of it is for writing the checkpoint.
     """
-    return min(math.inf if number == signal.SIGUSR1 else TERM_S, max(left_s, 0) / 2)
+    return min(math.inf if number in WARNINGS else TERM_S, max(left_s, 0) / 2)
+
+
+def after_signal(rank: Rank, number: signal.Signals, count: int, *, is_damaged: bool) -> StopRequested:
+    """Return the request of a rank that has received a signal, for the `count`-th time."""
+    why = f"it received {number.name}"
+    if not is_damaged:
+        return StopRequested(rank, why, count, wait_after(number))
+    why += ", which may have ended its subprocesses too, so the work since its last snapshot is discarded"
+    return StopRequested(rank, why, count, wait_s=0.0, is_damaged=True)
 
 
 class StopAction(Enum):
@@ -114,7 +126,7 @@ class Stop:
         self._heard: set[StopRequested] = set()
         self._said: set[bool] = set()
         self.deadline = now + timeout_s
-        self.is_repeated = self.has_failed = False
+        self.is_repeated = self.has_failed = self._is_damaged = False
         self.hear(request, now, None)
 
     def hear(self, request: StopRequested, now: float, newest: Name | None) -> Ending | None:
@@ -123,6 +135,8 @@ class Stop:
             return None
         self._heard.add(request)
         self.is_repeated |= request.count > 1
+        if request.is_damaged and not self._is_damaged:
+            self._request, self._is_damaged = request, True
         self.deadline = min(self.deadline, now if self.is_repeated else now + request.wait_s)
         return self.ending_without_checkpoint(request.why, newest) if self.has_failed else None
 
@@ -134,6 +148,8 @@ class Stop:
         is_there
             Whether the program waits at that boundary. If not, it is in the epoch behind it.
         """
+        if self._is_damaged and (self.has_failed or self._locate(boundary) is None):
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(self._request.why, newest))
         if self._locate(boundary) is None:
             if self.is_repeated:
                 ending = Ending(status=1, message="the job was asked to stop a second time, and has no state to save")
@@ -171,12 +187,10 @@ class Stop:
         return self._amend(usual, checkpoint.boundary)
 
     def ending_without_checkpoint(self, why: str, newest: Name | None) -> Ending:
-        """Return the ending of the job after a second request, if its last state cannot be written."""
+        """Return the ending of the job if it cannot go on, and its last state cannot be written."""
         resumes = "resumes from the last checkpoint" if newest is not None else "starts from the beginning"
-        message = (
-            f"the job was asked to stop a second time: {why}; its last state could not be written, and the next run "
-            f"{resumes}"
-        )
+        asked = self._told if self._is_damaged else f"the job was asked to stop a second time: {why}"
+        message = f"{asked}; its last state could not be written, and the next run {resumes}"
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
 
     @property

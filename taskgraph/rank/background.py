@@ -299,7 +299,7 @@ class BackgroundThreads:
 
     def _save_now(self) -> None:
         if self._checkpointing is not None:
-            self._checkpointing.save_now()
+            self._checkpointing.save_soon()
 
     def _pause(self) -> None:
         self._is_pausing = True

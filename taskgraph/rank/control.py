@@ -62,6 +62,7 @@ class RankControl(Control):
         self._end = end
         self._on_resumed = on_resumed
         self._interrupted_at: JobPosition | None = None
+        self.discards_epoch = False
 
         # These are called in each epoch, where a further call would count.
         self.begins = admission.begins  # type: ignore[method-assign]
@@ -135,6 +136,10 @@ class RankControl(Control):
         timeout_s = self._config.replay_timeout_s
         late = first_error(recording, f"the replay was not finished within replay_timeout_s={timeout_s:g}")
         self._end.set_deadline(timeout_s, late)
+
+    def discard_epoch(self) -> None:
+        """Keep the current epoch from being committed. Called in a signal handler."""
+        self.discards_epoch = True
 
     def hold_epochs(self, seconds: float) -> None:
         """Let no epoch begin for some time."""

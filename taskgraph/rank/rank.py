@@ -322,6 +322,8 @@ def _run(
             )
             gate.plan = worker.plan
             background.watching.start(worker)
+            if checkpointing is not None:
+                checkpointing.on_damage(control.discard_epoch)
             ending = _work(worker, control, background, definition)
             return _leave(ending, worker, main, background, site, directory, communicator)
 

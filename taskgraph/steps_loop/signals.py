@@ -15,7 +15,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from taskgraph.checkpoints.stop_signals import TAKEN, StopSignals
+from taskgraph.checkpoints.stop_signals import SUBPROCESSES, StopSignals
 from taskgraph.protocol.steps_actions import Heard
 
 PATIENCE_S = 2.0
@@ -46,7 +46,7 @@ class OwnHandlers:
 
     def install(self) -> None:
         """Wrap the handlers that the program has set since the last call."""
-        for number in TAKEN:
+        for number in (signal.SIGUSR1, signal.SIGTERM):
             handler = signal.getsignal(number)
             if callable(handler) and not isinstance(handler, StopSignals | _Wrapped):
                 signal.signal(number, _Wrapped(self._on_signal, handler))
@@ -56,7 +56,8 @@ class OwnHandlers:
             call()
             return
         self.why = f"the program has handled {signal.Signals(number).name}"
-        if self._timer is None and not self.is_paused:
+        # A step whose subprocesses the signal may have hit must not reach a boundary, so its handler does not wait.
+        if self._timer is None and not self.is_paused and not SUBPROCESSES.may_be_hit(number):
             self._waiting, self._heard = [call], Heard.WAITING
             self._timer = threading.Timer(PATIENCE_S, signal.pthread_kill, [threading.get_ident(), number])
             self._timer.daemon = True

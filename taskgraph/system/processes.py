@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from taskgraph.notices import line_start
 
@@ -161,6 +161,26 @@ def children(pid: int) -> Iterator[Process]:
         found = read_stat(process.pid)
         if found is not None and found.parent == pid and found.condition is not Condition.GONE:
             yield process
+
+
+def descendants(process: Process) -> list[Process]:
+    """Return the children of a process, their children and so on. Zombies count."""
+    by_parent: dict[int, list[Process]] = {}
+    for other in all_processes():
+        if (found := read_stat(other.pid)) is not None:
+            by_parent.setdefault(found.parent, []).append(other)
+    family = [process]
+    for member in family:
+        family += by_parent.pop(member.pid, [])
+    return family[1:]
+
+
+def signal_mask(process: Process, which: Literal["SigIgn", "SigCgt"]) -> set[int]:
+    """Return the signals that a process ignores, or those that it handles. Empty if it has ended."""
+    with contextlib.suppress(OSError), open(f"/proc/{process.pid}/status", encoding="utf-8", errors="replace") as file:
+        mask = next((int(line.split()[1], 16) for line in file if line.startswith(which)), 0)
+        return {number for number in range(1, signal.NSIG) if mask >> (number - 1) & 1}
+    return set()
 
 
 def has_outlived_children(pid: int) -> bool:

@@ -23,6 +23,7 @@ from taskgraph.system.processes import blocked
 _ASK_S = 30.0
 _ANSWER_S = 3.0
 _SLURMD_PORT = 6818
+_KILL_WAIT_S = 30
 _LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
 _ENDED_BY_SLURM = ("TimeLimit", "NodeDown")
 _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
@@ -157,10 +158,16 @@ def live_hosts(hosts: Sequence[str], environ: Mapping[str, str]) -> tuple[str, .
     with suppress(UsageError, KeyError):
         if ours := _ask(["scontrol", "show", "hostnames", _fields(environ)["NodeList"]], environ).split():
             hosts = [host for host in hosts if host in ours]
+    lost = lost_hosts(hosts, environ)
+    return tuple(host for host in hosts if host not in lost)
+
+
+def lost_hosts(hosts: Sequence[str], environ: Mapping[str, str], limit_s: float = _ANSWER_S) -> list[str]:
+    """Return the hosts whose slurmd accepts no connection within a time."""
     port, known = slurmd_port(environ), addresses(hosts, environ)
     with ThreadPoolExecutor(64) as pool:
-        answers = list(pool.map(lambda host: takes_connection(f"{known.get(host, host)}:{port}", _ANSWER_S), hosts))
-    return tuple(host for host, answered in zip(hosts, answers, strict=True) if answered)
+        answers = list(pool.map(lambda host: takes_connection(f"{known.get(host, host)}:{port}", limit_s), hosts))
+    return [host for host, answered in zip(hosts, answers, strict=True) if not answered]
 
 
 def addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
@@ -174,11 +181,14 @@ def addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str
 
 def slurmd_port(environ: Mapping[str, str]) -> int:
     """Return the port of slurmd on every host."""
-    try:
-        match = re.search(r"^SlurmdPort\s*=\s*(\d+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
-    except UsageError:
-        match = None
-    return int(match[1]) if match else _SLURMD_PORT
+    return _setting("SlurmdPort", environ) or _SLURMD_PORT
+
+
+def _setting(name: str, environ: Mapping[str, str]) -> int | None:
+    with suppress(UsageError):
+        match = re.search(rf"^{name}\s*=\s*(\d+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
+        return int(match[1]) if match else None
+    return None
 
 
 class BatchState(Enum):
@@ -203,13 +213,47 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
         return BatchState.RUNS
     try:
         fields = _fields(environ)
-        restarts = environ.get("SLURM_RESTART_COUNT", "0")
-        if fields.get("JobState") not in _LIVES or fields.get("Restarts", restarts) != restarts:
+        if fields.get("JobState") not in _LIVES or _is_queued_again(fields, environ):
             return BatchState.OVER
         hosts = _ask(["scontrol", "show", "hostnames", fields.get("NodeList", "")], environ).split()
     except UsageError as error:  # an invalid id: the job ended long ago
         return BatchState.OVER if "Invalid job id" in str(error) else BatchState.RUNS
     return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS
+
+
+def is_ending(environ: Mapping[str, str]) -> bool:
+    """Return whether Slurm is ending the batch job. If it does not answer, assume that."""
+    with suppress(UsageError):
+        fields = _fields(environ)
+        return fields.get("JobState") not in _LIVES or _is_queued_again(fields, environ)
+    return True
+
+
+def restarts(environ: Mapping[str, str]) -> int:
+    """Return how often the batch job had been restarted when this run of its script began."""
+    return int(environ.get("SLURM_RESTART_COUNT") or 0)
+
+
+def _is_queued_again(fields: Mapping[str, str], environ: Mapping[str, str]) -> bool:
+    return int(fields.get("Restarts", restarts(environ))) != restarts(environ)
+
+
+def requeue_state(environ: Mapping[str, str]) -> tuple[bool, bool]:
+    """Return whether the batch job has been requeued since this run began, and whether it may be. Raises UsageError."""
+    fields = _fields(environ)
+    return _is_queued_again(fields, environ), fields.get("Requeue") == "1"
+
+
+def standard_error(environ: Mapping[str, str]) -> str | None:
+    """Return the file with the errors of the batch script, or None if there is no script. Raises UsageError."""
+    shown = _ask(["scontrol", "show", "job", job_id(environ)], environ)
+    paths = re.findall(r"^ +StdErr=(.*)$", shown, re.MULTILINE)
+    return str(paths[-1]) if paths else None
+
+
+def kill_wait_s(environ: Mapping[str, str]) -> float:
+    """Return the seconds between SIGTERM and SIGKILL when Slurm ends a job."""
+    return _setting("KillWait", environ) or _KILL_WAIT_S
 
 
 class BatchFate(Enum):
@@ -265,9 +309,10 @@ def seconds_left(environ: Mapping[str, str]) -> float:
     if not in_batch_job(environ):
         return math.inf
     try:
-        return int(_fields({**environ, "SLURM_TIME_FORMAT": "%s"})["EndTime"]) - time.time()
-    except (UsageError, KeyError, ValueError):  # a job without a limit ends at "Unknown"
-        return math.inf
+        end = _fields({**environ, "SLURM_TIME_FORMAT": "%s"}).get("EndTime", "")
+    except UsageError:  # a container has only the variable, which Slurm sets from version 23.02 on
+        end = environ.get("SLURM_JOB_END_TIME", "")
+    return int(end) - time.time() if end.isdecimal() else math.inf  # a job without a limit ends at "Unknown"
 
 
 def requeue_deserted(environ: Mapping[str, str]) -> bool:

@@ -20,7 +20,14 @@ class Control:
     """How the worker receives decisions, and reports its progress.
 
     This class serves ranks that share one process, and so have only one generation. `RankControl` is that of MPI.
+
+    Attributes
+    ----------
+    discards_epoch
+        Whether the current epoch must not be committed, because a signal may have damaged it. The job is stopping.
     """
+
+    discards_epoch = False
 
     def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
         """Wait for the decision of a generation above `after`. Call `serve` repeatedly during the wait.

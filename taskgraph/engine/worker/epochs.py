@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import CodeType
+from typing import NoReturn
 
 from taskgraph import trace
 from taskgraph._native.bindings import first_changed
@@ -284,7 +285,10 @@ class Epochs:
         try:
             self._runner.run()
         except Exception as error:
-            self._errors.run_other_tasks(error)
+            if not self._control.discards_epoch:
+                self._errors.run_other_tasks(error)
+        if self._control.discards_epoch:
+            self._wait_for_stop()
         self._balance = self._runner.balance
         if replicas.has_delays and self._delays is not None:
             self._balance = (self._balance + self._delays.finish(epoch)) % 2**64
@@ -357,6 +361,17 @@ class Epochs:
                 time.sleep(NAP_S)
             self._inbox.handle_all()  # after a commit, copies may ask for their pieces
         self._inbox.is_computing = False
+
+    @counts_as("waiting")
+    def _wait_for_stop(self) -> NoReturn:
+        """Answer messages until the job has saved its last snapshot and ends. This epoch is never committed."""
+
+        def serve() -> bool:
+            self._inbox.handle_all()
+            return self._transport is not None and self._transport.serve()
+
+        self._control.next_decision(self._member.generation, serve)
+        raise EpochAborted
 
     def _wait_to_finish(self) -> None:
         """Answer messages, as during an epoch, until the previous stride is committed and any end is confirmed."""

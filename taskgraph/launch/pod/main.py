@@ -19,6 +19,7 @@ from taskgraph.launch.pod.leader import Leader
 from taskgraph.launch.pod.notice import PodNotice
 from taskgraph.launch.pod.plan import PodPlan
 from taskgraph.launch.pod.worker import work
+from taskgraph.protocol.stopping import WARNINGS
 from taskgraph.system.mpi_version import built_with
 from taskgraph.system.processes import Process
 
@@ -36,7 +37,8 @@ def run_pod(plan: PodPlan, say: Callable[[str], None]) -> int:
     """
     identity = Identity.of(os.environ)
     notice = PodNotice(plan.grace_s)
-    signal.signal(signal.SIGUSR1, lambda number, frame: None)  # only a supervisor can act on it
+    for warning in WARNINGS:
+        signal.signal(warning, lambda number, frame: None)  # only a supervisor can act on it
     _complete_environment()
     launcher = find_launcher(built_with(), os.environ)
     if not launcher.survives_ranks:

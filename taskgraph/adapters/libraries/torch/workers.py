@@ -95,7 +95,7 @@ def _leave_signals_to_rank(terminated: Connection) -> None:
     would inherit them if they were blocked or ignored. A handler cannot tell the sender, so the rank itself ends the
     worker through a pipe: see `_terminate`.
     """
-    numbers = {signal.SIGTERM, signal.SIGUSR1}
+    numbers = {signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
 
     def wait() -> None:
         terminated.poll(None)  # nobody reads it, so all workers see it
