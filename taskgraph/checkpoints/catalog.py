@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from taskgraph.checkpoints.inputs import command_line
 from taskgraph.checkpoints.place import without_login
@@ -159,27 +159,39 @@ class CheckpointCatalog:
         if self._number is None:
             self._look()
             self._number = number_of(self._run, self._complete.values())
-        manifest = Manifest(
-            job=self.store.job,
-            num_tasks=self._config.num_tasks,
+        manifest = replace(
+            self.blank_manifest(),
             name=name,
-            origin=self._resume_point.origin,
             number=self._number,
-            inputs=inputs_of(self._config),
-            epochs=self._config.epochs,
             final=final,
             history=history,
-            written=time.time(),
             sizes=sizes,
             base=base if base is not None and self.store.has_changes(name) else None,
             was_shut_down=final and self.was_shut_down,
             after_error=self.is_after_error,
-            arguments=self._arguments,
-            numerics=self._resume_point.numerics,
         )
         self.store.complete(manifest)
         self._complete[name] = manifest
         self._before, self._written = self._written, name
+
+    def blank_manifest(self) -> Manifest:
+        """Return what all manifests of this run have in common, with the boundary of the checkpoint it started from."""
+        start = self._resume_point.newest
+        return Manifest(
+            job=self.store.job,
+            num_tasks=self._config.num_tasks,
+            name=Name(0 if start is None else start.boundary, self._run, 0),
+            origin=self._resume_point.origin,
+            number=0,
+            inputs=inputs_of(self._config),
+            epochs=self._config.epochs,
+            final=False,
+            history={},
+            written=time.time(),
+            sizes=(0,) * self._config.num_tasks,
+            arguments=self._arguments,
+            numerics=self._resume_point.numerics,
+        )
 
     def take_back(self, name: Name) -> None:
         """Remove the checkpoint that was completed last."""
@@ -205,7 +217,7 @@ class CheckpointCatalog:
     def prune(self, busy: Name | None) -> None:
         """Remove checkpoints that are no longer needed, except `busy`, which is being written."""
         there = self._look()
-        others = {run: heartbeat for run, heartbeat in self.store.heartbeats().items() if run != self._run}
+        others = self.store.heartbeats(lambda run: run != self._run)
         begun = {run for run, heartbeat in others.items() if heartbeat.has_begun}  # the others are being refused
         for run in begun - self._reported:  # one of the two was silent for so long that the other began
             log.warning(

@@ -16,7 +16,16 @@ from taskgraph.checkpoints.candidates import ask
 from taskgraph.checkpoints.store import CheckpointStore, user_name
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.protocol.single_run import BEAT_S, Heartbeat, OtherRuns, ProcessSigns, SingleRunCheck, process_signs
+from taskgraph.protocol.single_run import (
+    BEAT_S,
+    Heartbeat,
+    OtherRuns,
+    ProcessSigns,
+    RescueWait,
+    SingleRunCheck,
+    is_same_run,
+    process_signs,
+)
 from taskgraph.system.host_directory import machine
 from taskgraph.system.launcher import launchers
 from taskgraph.system.processes import Process, alive
@@ -81,13 +90,19 @@ def first_heartbeat(run: str, attempt: SupervisedAttempt | None = None, *, alone
     )
 
 
-def find_live(store: CheckpointStore, own: Heartbeat, clock: Callable[[], float] = time.monotonic) -> OtherRuns:
+def find_live(
+    store: CheckpointStore, own: Heartbeat, clock: Callable[[], float] = time.monotonic, *, is_quiet: bool = False
+) -> OtherRuns:
     """Watch the heartbeats of other runs in a store until one is known to be alive, or all are known to be dead.
+
+    In the second case, wait until their hosts have rescued their snapshots.
 
     Parameters
     ----------
     own
         The heartbeat of the caller's run, which is ignored.
+    is_quiet
+        Do not tell the user of a long wait, because every rank is waiting.
 
     Raises
     ------
@@ -96,18 +111,37 @@ def find_live(store: CheckpointStore, own: Heartbeat, clock: Callable[[], float]
     """
 
     def look() -> OtherRuns:
-        others = {run: heartbeat for run, heartbeat in store.heartbeats().items() if run != own.run}
-        return check.check({run: (heartbeat, _signs_of(heartbeat, own)) for run, heartbeat in others.items()}, clock())
+        others = store.heartbeats(lambda run: run != own.run)
+        seen = check.check({run: (heartbeat, signs_of(heartbeat, own)) for run, heartbeat in others.items()}, clock())
+        rescued = [others[run] for run in seen.gone if is_being_rescued(others[run])]
+        return replace(seen, waits=(*seen.waits, *rescued))
 
-    check, since, warned = SingleRunCheck(own), clock(), False
+    def is_being_rescued(other: Heartbeat) -> bool:
+        has_keeper = other.keeper is not None and other.machine == own.machine and alive(Process(*other.keeper))
+        wait = rescues.setdefault(other.run, RescueWait(since))
+        return not is_same_run(own, other) and wait.goes_on(other, store.rescue_notes(other.run), has_keeper, clock())
+
+    check, since, warned = SingleRunCheck(own), clock(), is_quiet
+    rescues: dict[str, RescueWait] = {}
     while True:
         seen = ask(store, look)
         if seen.lives is not None or not seen.waits:
             return seen
         if not warned and clock() - since > _WARN_S:
             warned = True
-            log.warning("checking whether the run of job %r %s is still alive", store.job, seen.waits[0].describe())
+            other = seen.waits[0]
+            if other.run in seen.gone:
+                log.warning("waiting for the last snapshots of the run of job %r %s", store.job, other.describe())
+            else:
+                log.warning("checking whether the run of job %r %s is still alive", store.job, other.describe())
         time.sleep(_POLL_S)
+
+
+def wait_for_rescue(store: CheckpointStore) -> bool:
+    """Wait while a dead run may still write a checkpoint, without entering the store. Return whether there was one."""
+    if not any(other.keeper is not None for other in ask(store, store.heartbeats).values()):
+        return False
+    return find_live(store, first_heartbeat("", alone=True), is_quiet=True).lives is None
 
 
 def refuse_second_run(config: Config) -> None:
@@ -132,7 +166,7 @@ def _refusal(store: CheckpointStore, other: Heartbeat) -> UsageError:
     )
 
 
-def _signs_of(heartbeat: Heartbeat, own: Heartbeat) -> ProcessSigns:
+def signs_of(heartbeat: Heartbeat, own: Heartbeat) -> ProcessSigns:
     """Check the processes of a run, if it has the same user and machine: others may be hidden from this process."""
     if (heartbeat.machine, heartbeat.user) != (own.machine, own.user):
         return ProcessSigns.UNKNOWN
@@ -165,7 +199,7 @@ class HeartbeatWriter:
         self._heartbeat = heartbeat
         self._attempt = attempt
         self._clock = clock
-        self._has_begun = False
+        self._has_begun = self._permits_rescue = False
         self._renewed = clock()
         self._renewing = threading.Lock()
         self._stop = threading.Event()
@@ -221,6 +255,19 @@ class HeartbeatWriter:
         """True if another attempt will follow: the heartbeat then stays, so that no other run begins in between."""
         return self._heartbeat.is_relaunched and self._attempt is not None and not self._attempt.has_ended
 
+    def permit_rescue(self, keeper: Process | None, *, has_others: bool) -> None:
+        """Leave the heartbeat in the store at the end, so that the hosts may rescue their snapshots.
+
+        The parameters become `Heartbeat.keeper` and `Heartbeat.has_other_rescuers`.
+        """
+        with self._renewing:
+            self._heartbeat = replace(self._heartbeat, keeper=keeper, has_other_rescuers=has_others)
+        self._permits_rescue = True
+
+    def forbid_rescue(self) -> None:
+        """Remove the heartbeat at the end, because the job has ended in order."""
+        self._permits_rescue = False
+
     def mark_begun(self) -> None:
         """Renew the heartbeat from now on. It says that the run has begun. Called on the root.
 
@@ -240,7 +287,7 @@ class HeartbeatWriter:
                 self._renew()
             except CheckpointError as error:
                 log.debug("the heartbeat of the run was not renewed: %s", error)
-        if self._will_be_again:
+        if self._will_be_again or self._permits_rescue:
             return
         try:
             self.store.remove_heartbeat(self._heartbeat.run)

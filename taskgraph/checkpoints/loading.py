@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from taskgraph.checkpoints.candidates import ask, pass_over, refuse_too_new
 from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Part, memory_of
+from taskgraph.checkpoints.heartbeat import wait_for_rescue
 from taskgraph.checkpoints.reading import Values, read_summary
 from taskgraph.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.checkpoints.values import dtype_of
@@ -160,6 +161,8 @@ def tasks_of_checkpoint(config: Config, *, also_finished: bool = True) -> int | 
         return None
     store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
     found = ask(store, store.survey)
+    if not in_order(found.complete, found.finished) and not config.supervised and wait_for_rescue(store):
+        found = ask(store, store.survey)
     complete = in_order(found.complete, frozenset() if also_finished else found.finished)
     return complete[0].num_tasks if complete else None
 

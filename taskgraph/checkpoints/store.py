@@ -10,6 +10,8 @@
     <url>/<job>/verdict.json                                the result of the last check (`taskgraph.protocol.verdict`)
     <url>/<job>/task-<id>-epoch-<epoch>.replay              a replay (`taskgraph.graph.replay.file`)
     <url>/<job>/live.<run>                                  renewed while the run lives (`protocol.single_run`)
+    <url>/<job>/rescue.<run>/                               notes of the hosts of a dead run (`engine.host.rescue`)
+    <url>/<job>/requeued                                    why taskgraph has requeued the batch job, for its next run
 
 A file gets its name only when it is complete: it is renamed, or the store shows an object only after its upload. This
 module uses only names that it has made, and never touches other files of the directory.
@@ -56,6 +58,7 @@ T = TypeVar("T")
 MANIFEST = "manifest"
 _FINISHED = "finished."
 _VERDICT = "verdict.json"
+_REQUEUED = "requeued"
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _MOST_MANIFEST = 256 << 20
 _LIVE = re.compile(r"live\.([0-9a-f]{16})")
@@ -532,11 +535,13 @@ class CheckpointStore:
             self.owner = self._fs.info(path).get("uid", self.owner)
         self._has_written = True
 
-    def heartbeats(self) -> dict[str, Heartbeat]:
-        """Return the heartbeats of all runs that are alive, or died without removing their file."""
+    def heartbeats(self, is_wanted: Callable[[str], bool] = lambda run: True) -> dict[str, Heartbeat]:
+        """Return the heartbeats of all runs, or the wanted ones, that are alive or died without removing their file."""
         with self._converted_errors("list"):
             runs = [found[1] for entry in self._list(self.path) if (found := _LIVE.fullmatch(entry))]
-            return {run: heartbeat for run in runs if (heartbeat := self._heartbeat(run)) is not None}
+            return {
+                run: heartbeat for run in filter(is_wanted, runs) if (heartbeat := self._heartbeat(run)) is not None
+            }
 
     def _heartbeat(self, run: str) -> Heartbeat | None:
         for _ in range(_READS):  # another process may be writing to it
@@ -555,9 +560,68 @@ class CheckpointStore:
             return f"live.{run}" in self._list(self.path)
 
     def remove_heartbeat(self, run: str) -> None:
-        """Remove the heartbeat of a run."""
+        """Remove the heartbeat of a run, and then the notes of its rescue."""
         with self._converted_errors(f"remove live.{run}"), contextlib.suppress(FileNotFoundError):
             self._fs.rm_file(f"{self.path}/live.{run}")
+        with contextlib.suppress(Exception):  # there are none, or a host that is still adding one removes them all
+            if self._is_local:
+                _remove_local(f"{self.path}/rescue.{run}")
+            elif self.rescue_notes(run):
+                self._remove_directory(f"{self.path}/rescue.{run}")
+
+    # ---- dead runs ----
+
+    def rescue_notes(self, run: str) -> Mapping[str, object]:
+        """Return the names of the notes of a rescue, each with a description that changes whenever it is written."""
+        with self._converted_errors(f"list rescue.{run}"):
+            return self._entries(f"{self.path}/rescue.{run}")
+
+    def rescue_note(self, run: str, note: str) -> bytes:
+        """Return a note of a rescue; empty if there is none."""
+        with self._converted_errors(f"read {note} of rescue.{run}"), contextlib.suppress(FileNotFoundError):
+            self._refresh(f"rescue.{run}")
+            return self._read(f"{self.path}/rescue.{run}/{note}", _MOST_MANIFEST, checks_owner=True)
+        return b""
+
+    def put_rescue_note(self, run: str, note: str, content: bytes, *, replaces: bool = True) -> None:
+        """Write a note of a rescue. It is not synced, since it is useless after a crash.
+
+        Parameters
+        ----------
+        replaces
+            If False, an existing note stays. Of several writers at the same moment exactly one wins in a directory,
+            where ``link`` is atomic even over NFS. In another kind of store the last one does.
+        """
+        directory = f"{self.path}/rescue.{run}"
+        path, draft = f"{directory}/{note}", f"{directory}/{note}.{secrets.token_hex(4)}.part"
+        with self._converted_errors(f"write {note} of rescue.{run}"):
+            if not self._is_local:
+                if replaces or not self.rescue_note(run, note):
+                    self._make(directory)
+                    self._put_bytes(path, content)
+                return
+            # A missing directory means that the user has deleted the job, or that the rescue is over.
+            with contextlib.suppress(FileNotFoundError):
+                with contextlib.suppress(FileExistsError):
+                    os.mkdir(directory, 0o700)
+                with open(draft, "xb") as stream:
+                    stream.write(content)
+                with contextlib.suppress(FileExistsError):
+                    (os.replace if replaces else os.link)(draft, path)
+                self._discard(draft)
+
+    def put_requeue_note(self, text: str) -> None:
+        """Leave the reason for a requeue."""
+        with self._converted_errors("note the requeue"):
+            self._put_bytes(f"{self.path}/{_REQUEUED}", text.encode())
+
+    def take_requeue_note(self) -> str:
+        """Return and remove the text that `put_requeue_note` was given; empty if there is none."""
+        with self._converted_errors("read the note of a requeue"), contextlib.suppress(FileNotFoundError):
+            text = self._read(f"{self.path}/{_REQUEUED}", _MOST_HEARTBEAT).decode(errors="replace")
+            self._fs.rm_file(f"{self.path}/{_REQUEUED}")
+            return text
+        return ""
 
     # ---- files ----
 
@@ -594,7 +658,7 @@ class CheckpointStore:
             raise FileNotFoundError(f"{path} is not a regular file")
         return open(descriptor, "rb")
 
-    def _refresh(self, name: Name) -> None:
+    def _refresh(self, name: Name | str) -> None:
         """Forget which files of a checkpoint were missing. NFS does when their directory is opened: see nfs(5)."""
         if self._is_local:
             os.close(os.open(f"{self.path}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))

@@ -58,6 +58,11 @@ class Ending:
     epoch: Epoch | None = None
     channel: str | None = None
 
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the job ends because of its surroundings, without saving its last state. No rank is to blame then."""
+        return self.lost or (bool(self.message) and self.rank is None and self.status != STOPPED_EARLY)
+
     def encode(self) -> bytes:
         """Return the value of the key ``status``."""
         return typed_json.dumps(self)

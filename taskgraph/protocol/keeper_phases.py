@@ -72,7 +72,7 @@ class KeeperAction(Enum):
     RELEASE = auto()
     """Give up the host's lease and stop etcd, but keep the files."""
     CLEAN_UP = auto()
-    """Give up the host's lease, stop etcd, and remove the files."""
+    """Give up the host's lease, stop etcd, rescue the snapshots of an unfinished job, and remove the files."""
     HAND_BACK = auto()
     """If the machine of the supervisor was lost, make the batch system run the job again."""
 

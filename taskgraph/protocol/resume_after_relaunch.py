@@ -59,6 +59,7 @@ def first_decision_after_relaunch(
     had_begun: bool,
     checkpoint: Epoch | None = None,
     lookahead: int = 0,
+    below: Epoch | None = None,
 ) -> Decision | StateLost | None:
     """Return the first decision of an attempt that follows others.
 
@@ -76,6 +77,8 @@ def first_decision_after_relaunch(
         The boundary of the newest complete checkpoint, or None.
     lookahead
         As in `Decision`.
+    below
+        Leave out the snapshots from this boundary on.
 
     Returns
     -------
@@ -87,7 +90,7 @@ def first_decision_after_relaunch(
     history = max(inherited.values(), key=lambda some: some.generation).history
     before = replace(_before(attempt, host_of, layout, history), lookahead=lookahead)
     inventories = {host: _inventory(host, inherited.get(host)) for host in before.ranks_of}
-    found = resume(before, inventories, dict(history))
+    found = resume(before, inventories, dict(history), below=below)
     if found.boundary is None:
         return _without_memory(True, checkpoint, found.why)
     if checkpoint is not None and found.boundary < checkpoint:

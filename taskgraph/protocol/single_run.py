@@ -9,6 +9,8 @@ Each run has a file in the store, its heartbeat, which it renews while it lives.
 3. On the same machine the processes of the run are checked, which takes no time.
 4. If two runs are both about to start, the one with the lower identity starts.
 5. A job that is launched again, or queued again by Slurm, is the same run.
+6. A run that was cut short leaves its heartbeat, and its hosts may rescue their snapshots. A new run waits for that as
+   long as it sees them work, and then removes the heartbeat, which forbids any further rescue.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ MOST_SILENT_S = 60.0
 """The upper limit of that time, in seconds. Code that holds Python's GIL keeps its run from renewing the heartbeat."""
 LEAVE_S = 15.0
 """How long the ranks of a run may take to end after their launcher has ended, in seconds."""
+RESCUE_S = 2.0
+"""How much later than a new run the hosts of a dead one may notice its death, in seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +59,10 @@ class Heartbeat:
         The number of changes of the heartbeat.
     pause_s
         The longest time between two changes so far, in seconds.
+    keeper
+        The process on `machine` that rescues its snapshots if the run is cut short. None: there is none.
+    has_other_rescuers
+        Whether other processes may do so, which a new run cannot see: keepers of other machines, or sweepers.
     """
 
     run: str
@@ -70,6 +78,8 @@ class Heartbeat:
     has_begun: bool = False
     beat: int = 0
     pause_s: float = 0.0
+    keeper: tuple[int, int] | None = None
+    has_other_rescuers: bool = False
 
     def encode(self) -> bytes:
         """Return the content of the file."""
@@ -107,6 +117,33 @@ def process_signs(heartbeat: Heartbeat, is_alive: Callable[[tuple[int, int]], bo
     if not is_alive(heartbeat.launcher):
         return ProcessSigns.ENDS if rank else ProcessSigns.GONE
     return ProcessSigns.LIVES if rank or heartbeat.is_relaunched else ProcessSigns.UNKNOWN
+
+
+def silence_limit_s(heartbeat: Heartbeat) -> float:
+    """Return after how many seconds without a change of its heartbeat a run counts as dead."""
+    return min(max(SILENT_S, 2 * heartbeat.pause_s), MOST_SILENT_S)
+
+
+class RescueWait:
+    """Decides how long a new run waits for the rescue of a dead one."""
+
+    def __init__(self, now: float) -> None:
+        self._notes: object = None
+        self._changed_at = now
+
+    def goes_on(self, heartbeat: Heartbeat, notes: Mapping[str, object], has_keeper: bool, now: float) -> bool:
+        """Return whether a checkpoint may still come, given the notes of the rescue and whether the keeper lives."""
+        if notes and notes != self._notes:
+            self._notes, self._changed_at = notes, now
+        if not (notes or has_keeper or heartbeat.has_other_rescuers):
+            return False
+        return now - self._changed_at <= silence_limit_s(heartbeat) + RESCUE_S
+
+
+def is_same_run(own: Heartbeat, other: Heartbeat) -> bool:
+    """Return whether another heartbeat is of an earlier attempt of this run, or of this batch job before a requeue."""
+    queued_again = bool(own.queued) and own.queued == other.queued and own.restart > other.restart
+    return queued_again or are_of_one_run(own.run, other.run)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,18 +188,14 @@ class SingleRunCheck:
         """
         waits, gone = [], []
         for run, (heartbeat, processes) in others.items():
-            if self._is_same(heartbeat) or processes is ProcessSigns.GONE or self._is_silent(heartbeat, processes, now):
+            is_gone = is_same_run(self._own, heartbeat) or processes is ProcessSigns.GONE
+            if is_gone or self._is_silent(heartbeat, processes, now):
                 gone.append(run)
             elif self._lives(heartbeat, processes, now) and (heartbeat.has_begun or run < self._own.run):
                 return OtherRuns(heartbeat, (), ())
             else:
                 waits.append(heartbeat)
         return OtherRuns(None, tuple(waits), tuple(gone))
-
-    def _is_same(self, heartbeat: Heartbeat) -> bool:
-        own = self._own
-        queued_again = bool(own.queued) and own.queued == heartbeat.queued and own.restart > heartbeat.restart
-        return queued_again or are_of_one_run(own.run, heartbeat.run)
 
     def _lives(self, heartbeat: Heartbeat, processes: ProcessSigns, now: float) -> bool:
         if processes is ProcessSigns.ENDS:  # it renews its heartbeat until it has ended
@@ -175,5 +208,4 @@ class SingleRunCheck:
         if beat != heartbeat.beat:
             self._seen[heartbeat.run] = heartbeat.beat, now
             self._changed.add(heartbeat.run)
-        patience_s = min(max(SILENT_S, 2 * heartbeat.pause_s), MOST_SILENT_S)
-        return processes is not ProcessSigns.LIVES and now - self._seen[heartbeat.run][1] > patience_s
+        return processes is not ProcessSigns.LIVES and now - self._seen[heartbeat.run][1] > silence_limit_s(heartbeat)

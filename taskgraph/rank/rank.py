@@ -28,6 +28,7 @@ from taskgraph.checkpoints.rounds import CheckpointRounds
 from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.checkpoints.writer import CheckpointThread
 from taskgraph.config import Config
+from taskgraph.engine.host.left_snapshots import RescueOrder
 from taskgraph.engine.host.roster import leave
 from taskgraph.engine.host.start_cleanup import starting
 from taskgraph.engine.host_snapshots import HostSnapshots
@@ -64,8 +65,10 @@ from taskgraph.rank.start.etcd import find_etcd
 from taskgraph.rank.start.handover import hand_over
 from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
+from taskgraph.rank.start.rescue_order import explain_restart, permit_rescue
 from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
 from taskgraph.rank.start.skipped_jobs import note_beginning
+from taskgraph.rank.sweeper.of_ranks import SWEEPERS
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.rank.triage import Triage
 from taskgraph.rank.warning_claims import WarningClaims
@@ -156,7 +159,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 attempt.defined(definition.identity())
             threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
             definition.agree(communicator)
-            directory, inherited = prepare_host(communicator, definition.config, site)
+            launch_id = SWEEPERS.agree(communicator, definition.config, site)
+            directory, inherited = prepare_host(communicator, definition.config, site, launch_id)
             until_keeper.close()  # from now on the keeper cleans up
             try:
                 return _run(definition, observer, communicator, site, directory, inherited, threads)
@@ -303,6 +307,13 @@ def _run(
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
 
+        SWEEPERS.start()
+        if site.attempt is None and site.rank == ROOT and site.job == 0:
+            explain_restart(None if heartbeat is None else heartbeat.store)
+        earlier = RescueOrder.found_in(directory)
+        if heartbeat is not None and config.check is None:
+            permit_rescue(config, site, directory, heartbeat, resume_point)
+
         shared = Shared.open(directory)
         has_grid = heartbeat is not None and config.checkpoint_every != "auto"
         checkpoint_grid = int(config.checkpoint_every) if has_grid else None
@@ -310,6 +321,8 @@ def _run(
         files, checkpointing = _checkpointing(definition, site, resume_point, shared, coordinator, gate, heartbeat)
         if checkpointing is not None:
             definition.use_checkpoints(checkpointing)
+            if site.rank == ROOT and earlier is not None and len(inherited) < earlier.hosts:
+                checkpointing.save_soon()  # a host was lost since the last attempt
 
         # The background threads stay up until `_leave` has returned, because choosing the main rank relies on what the
         # sidecar knows of deaths and leases.
@@ -325,6 +338,8 @@ def _run(
             if checkpointing is not None:
                 checkpointing.on_damage(control.discard_epoch)
             ending = _work(worker, control, background, definition)
+            if heartbeat is not None and not ending.is_cut_short:
+                heartbeat.forbid_rescue()
             return _leave(ending, worker, main, background, site, directory, communicator)
 
 
@@ -489,6 +504,7 @@ def _leave(
     if site.attempt is not None and not ending.lost:  # the job must not be launched again
         tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)
+    if not ending.is_cut_short:
         directory.mark_over()
 
     if ending.message or survived:

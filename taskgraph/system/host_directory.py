@@ -64,6 +64,11 @@ class HostDir:
         return self.path / "keeper"
 
     @property
+    def sweeper(self) -> Path:
+        """The process id of the sweeper, to which the keeper leaves the snapshots of an unfinished job."""
+        return self.path / "sweeper"
+
+    @property
     def keeper_ready(self) -> Path:
         """Exists once a keeper has loaded all its code."""
         return self.path / "keeper.ready"
@@ -90,7 +95,7 @@ class HostDir:
 
     @property
     def over(self) -> Path:
-        """Exists once a rank has left a job that will not be launched again."""
+        """Exists once a rank has left a job that will be neither launched again nor rescued."""
         return self.path / "over"
 
     @property

@@ -275,6 +275,15 @@ class Checks:
         if len(whole) == self._plan.tasks and not self._reference and self._plan.tasks <= 100:
             self._check_cut(dict(whole), boundary)
 
+    def rescued(self, boundary: int, values: list[int]) -> None:
+        """Check the states that a rescue would write."""
+        if 0 <= self._plan.mismatch_at < boundary:
+            self.bad("a rescue writes an epoch with a mismatched graph", str(boundary - 1))
+        if not self._reference:
+            self._check_cut(dict(enumerate(values)), boundary)
+        elif values != self._reference[boundary]:
+            self.bad("a rescue writes a wrong state", f"boundary {boundary}")
+
     def _check_cut(self, values: dict[int, int], boundary: int) -> None:
         """Check that the states of all tasks result from one run of the earlier epochs."""
         while boundary > 0:

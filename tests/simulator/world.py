@@ -17,6 +17,7 @@ from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.placement import assign
+from tests.simulator import rescues
 from tests.simulator.checkpoints import Checkpoints
 from tests.simulator.checks import Checks, Violation
 from tests.simulator.errors import Errors
@@ -109,6 +110,8 @@ class World:
                 self.now, _, what, args = heapq.heappop(self._heap)
                 played += 1
                 what(*args)
+                if played % rescues.EVERY == 0:
+                    rescues.try_rescue(self, played // rescues.EVERY)
             self.checks.judge(played >= self._most_events)
         except Violation as violation:
             self.error = str(violation)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal
+import hashlib
+import os
+import sys
+from dataclasses import dataclass
+from typing import Literal
 
-from taskgraph.config import Config, Placement
+from taskgraph.config import Placement
 from taskgraph.ids import Host, Rank
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import typed_json
@@ -14,6 +16,12 @@ from taskgraph.system.processes import Process
 from taskgraph.system.supervised import SupervisedAttempt
 
 EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
+
+
+def program_id(job: str) -> str:
+    """Return a digest that is the same whenever a batch script runs this job with these arguments."""
+    words = [os.environ.get("SLURM_JOB_ID", ""), job, *sys.argv[1:]]
+    return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,8 +62,10 @@ class KeeperSpec:
         Whether the job writes checkpoints, so that it can stop early.
     ends_launcher
         Whether the keeper has to end the launcher if all ranks of this host have died, because it would return 0.
-    for_rescue
-        The options with which another process can write the snapshots as a checkpoint. Empty: none can.
+    launch_id
+        The id that the jobs of one launch share, or those of one supervisor. Its sweepers know it.
+    program
+        The result of `program_id`.
     """
 
     job: str
@@ -76,11 +86,8 @@ class KeeperSpec:
     needs: ProgramNeeds = OF_RUN
     writes_checkpoints: bool = False
     ends_launcher: bool = False
-    for_rescue: Mapping[str, Any] = field(default_factory=dict)
-
-    def config_for_rescue(self) -> Config:
-        """Return these options."""
-        return Config(**{**self.for_rescue, "inputs": tuple(map(tuple, self.for_rescue["inputs"]))}, needs=self.needs)
+    launch_id: str = ""
+    program: str = ""
 
     @property
     def attempt(self) -> SupervisedAttempt | None:

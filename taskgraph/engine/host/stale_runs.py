@@ -86,7 +86,7 @@ def _supervisor(path: Path) -> Process | None:
 def in_use(path: Path) -> bool:
     """Return True if a process of this directory is alive, or may be.
 
-    These processes are its owner, its keeper, its supervisor, and the ranks that have not left.
+    These processes are its owner, its keeper, its sweeper, its supervisor, and the ranks that have not left.
     """
     owner = path / "owner"
     if not owner.exists():  # before the processes are read: the owner may write its file at any moment
@@ -97,6 +97,6 @@ def in_use(path: Path) -> bool:
         if owner.read_text(encoding="utf-8").split("\n", 1)[1] != machine():
             return True
     processes: list[Process | None] = [_supervisor(path)]
-    files = (owner, path / "keeper", *matching(path, "ranks*/*"))
+    files = (owner, path / "keeper", path / "sweeper", *matching(path, "ranks*/*"))
     processes += [read_process(file) for file in files if file.suffix != ".left"]
     return any(process is not None and alive(process) for process in processes)

@@ -2,7 +2,8 @@
 
 No Python thread of a rank runs while user code holds the GIL, and no rank can clean up after its own death. So a small
 process of its own does both. The keeper renews the host's lease and watches the ranks and their launcher. When they are
-gone, or the job is over, it kills the remaining ranks and removes all files, its own directory last.
+gone, or the job is over, it kills the remaining ranks, rescues the snapshots of an unfinished job
+(`taskgraph.engine.host.rescue`), and removes all files, its own directory last.
 
 It has two threads. The main thread watches processes and never waits for etcd, so no problem with etcd can delay the
 clean-up. The other thread is a `Sidecar`, as in each rank. `taskgraph.protocol.keeper_phases` decides what the main
@@ -22,6 +23,7 @@ from importlib import import_module
 
 from taskgraph._native.exit_guard import demand_exit
 from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.host.left_snapshots import RescueOrder
 from taskgraph.engine.host.stale_runs import remove_dead_siblings, remove_left_by_launcher, remove_stale_runs
 from taskgraph.engine.keeper.departure_watch import DepartureWatch
 from taskgraph.engine.keeper.etcd_keeping import EtcdKeeping
@@ -50,7 +52,7 @@ from taskgraph.protocol.tombstone import Evidence, RunningCode
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.addresses import own_addresses
-from taskgraph.system.files import lock, write_atomically, write_process
+from taskgraph.system.files import lock, read_process, write_atomically, write_process
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.mpi_files import remove_empty_sessions, remove_lone_segments
 from taskgraph.system.processes import Process, alive, kill, kill_group
@@ -94,6 +96,7 @@ class Keeper:
         self._last_rank = LastRank(spec.launcher[0]) if spec.ends_launcher else None
         self._relaunch_wait = RelaunchWait(spec.supervisor, spec.attempt)
         self._access: EtcdAccess | None = None
+        self._has_rescued = False
 
     def run(self) -> None:
         """Run until the host is no longer needed, then clean up."""
@@ -384,16 +387,34 @@ class Keeper:
         self._host.wake()
 
     def _clean_up(self) -> None:
-        """Remove all files.
+        """Save the snapshots of a job that was cut short, and remove all files. A sweeper does both in its place.
 
         The host's directory is last: while it exists, an interrupted clean-up can be tried again.
         """
         self._release()
+        if self._ending is not None and self._ending.message and not self._ending.is_cut_short:
+            self._directory.mark_over()
+        if not self._directory.over.exists():
+            if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
+                return
+            self._rescue()
         attempt, supervisor = self._spec.attempt, self._spec.supervisor
         if attempt is not None and supervisor is not None and not alive(supervisor):
             attempt.close()
         remove_dead_siblings(self._directory)
         self._directory.remove()
+
+    def _rescue(self) -> None:
+        if self._has_rescued or (order := RescueOrder.found_in(self._directory)) is None:
+            return
+        self._has_rescued = True  # a bug in the rescue must not prevent the clean-up
+        with while_importing():
+            from taskgraph.engine.host.rescue import Rescue  # it needs NumPy, and most jobs need no rescue
+        try:
+            if (rescue := Rescue(self._directory, order)).wait_for_end():
+                rescue.write()
+        except (TaskgraphError, OSError) as error:
+            log.warning("the last snapshots could not be saved: %s", error)
 
     def _remove_keys(self, access: EtcdAccess) -> None:
         """Remove the keys of the run from the user's etcd, if this is the last host.

@@ -75,9 +75,11 @@ class Copying:
     def describe_tasks(self, decision: Decision) -> None:
         """Leave the descriptions of this rank's tasks on each host that will have their snapshots."""
         tasks = [replica.id for replica in self._replicas.primaries]
-        if self._transport is None or not tasks or not (encoded := self._snapshots.describe(tasks)):
+        if not tasks or not (encoded := self._snapshots.describe(tasks)):
             return
         self._snapshots.keep_descriptions(encoded)
+        if self._transport is None:
+            return
         by_backup: dict[Rank, list[TaskId]] = {}
         for task in tasks:
             for backup in decision.layout.replicas[task][1:]:

@@ -118,7 +118,7 @@ class Aftermath:
         """Write the snapshots that the hosts hold as a checkpoint. Return its boundary; None if there is none."""
         attempt = last.attempt.next()
         if attempt.number not in self._saved and (held := held_here(attempt)):
-            self._place, self._saved[attempt.number] = next(iter(held.values()))[1].config_for_rescue().checkpoint, None
+            self._place, self._saved[attempt.number] = held[0][1].url, None
             last.end()
             try:
                 self._saved[attempt.number] = rescue_snapshots(self._launch, last.plan, attempt)

@@ -8,21 +8,25 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeAlias
 
 from taskgraph.engine.host.early_failures import take_failures
-from taskgraph.errors import TaskgraphError
+from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import ignores_hangups
 from taskgraph.program_needs import OF_STEPS
 from taskgraph.protocol.relaunch import HostFailure
+from taskgraph.protocol.stopping import WARNINGS
 from taskgraph.protocol.strength import Plan
+from taskgraph.rank.start.inheritance import held_here
+from taskgraph.system.host_directory import HostDir
 from taskgraph.system.processes import blocked, tied
 from taskgraph.system.supervised import SupervisedAttempt
 
-if TYPE_CHECKING:
-    from taskgraph.launch.supervisor.rescue import Allgather
+Allgather: TypeAlias = Callable[[Any], list[Any]]
 
 _ANSWER = "taskgraph's errand: "
 _END_S = 5.0
@@ -33,9 +37,31 @@ def _failures(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> 
 
 
 def _rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Epoch | None:
-    from taskgraph.launch.supervisor.rescue import rescue  # it needs NumPy, and most jobs need no rescue
+    """Rescue the snapshots of all hosts, and return the boundary of the newest checkpoint.
 
-    return rescue(attempt, member, allgather)
+    Raises CheckpointError in all processes if one of them has failed.
+    """
+    from taskgraph.engine.host.rescue import Rescue  # it needs NumPy, and most jobs need no rescue
+
+    held = held_here(attempt)
+    everywhere = allgather([order.host for _, order in held])
+    # Of the processes of a machine, the first one writes.
+    member_of = {host: one for one, hosts in reversed(list(enumerate(everywhere))) for host in hosts}
+    own = [(directory, order) for directory, order in held if member_of[order.host] == member]
+
+    def write(directory: HostDir, order: RescueOrder) -> tuple[Epoch, str]:
+        try:
+            (rescue := Rescue(directory, order)).write(hosts=len(member_of))
+            newest = rescue.outcome()
+        except (TaskgraphError, OSError) as error:
+            return 0, str(error)
+        return 0 if newest is None else newest.boundary, ""
+
+    with ThreadPoolExecutor(len(own) or 1) as pool:  # the hosts of a machine wait for each other
+        answers = [one for some in allgather(list(pool.map(lambda one: write(*one), own))) for one in some]
+    for problem in filter(None, (problem for _, problem in answers)):
+        raise CheckpointError(problem)
+    return max((boundary for boundary, _ in answers), default=0) or None
 
 
 _ERRANDS: dict[str, tuple[Callable[[SupervisedAttempt, int, Allgather], Any], float]] = {
@@ -51,7 +77,7 @@ def collect_failures(launch: Launch, plan: Plan, attempt: SupervisedAttempt) -> 
 
 
 def rescue_snapshots(launch: Launch, plan: Plan, attempt: SupervisedAttempt) -> Epoch | None:
-    """Run `rescue` on the hosts of a plan. Raises TaskgraphError."""
+    """Run `_rescue` on the hosts of a plan. Raises TaskgraphError."""
     boundary: Epoch | None = _send("rescue", launch, plan, attempt)
     return boundary
 
@@ -89,7 +115,7 @@ def _send(errand: str, launch: Launch, plan: Plan, attempt: SupervisedAttempt) -
 
 
 def _serve(errand: str, attempt: str) -> None:
-    for number in (signal.SIGTERM, signal.SIGUSR1):  # they ask for a checkpoint, and one is being written
+    for number in (signal.SIGTERM, *WARNINGS):  # they ask for a checkpoint, and one is being written
         signal.signal(number, signal.SIG_IGN)
     os.environ.pop("TASKGRAPH_SUPERVISED", None)
     from mpi4py import MPI

@@ -8,6 +8,7 @@ launcher, and the keepers clean up. Otherwise the supervisor removes at its end 
 from __future__ import annotations
 
 import math
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -28,13 +29,15 @@ from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.replacement import Replacement
 from taskgraph.launch.supervisor.requests import StopRequest
 from taskgraph.launch.supervisor.running import LEAVE_S, Running, ignores_hangups
-from taskgraph.launch.supervisor.sweeper import sweeping
 from taskgraph.program_needs import OF_RUN, OF_STEPS
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.protocol.strength import Plan, changes
 from taskgraph.rank.start import inheritance
+from taskgraph.rank.sweeper.step import SweeperSpec, sweeping
 from taskgraph.record.commands import STOPPED_BY_USER
+from taskgraph.system import slurm
+from taskgraph.system.processes import Process
 from taskgraph.system.user_directory import shared_memory
 
 _LOOK_S, _HURRY_S, _PAUSE_S = 0.25, 0.05, 0.01
@@ -112,8 +115,9 @@ class Supervisor:
             attempt = replace(attempt, first_ranks=attempt.first_ranks or self._launch.first.ranks)
             if self._launch.for_network:
                 self._say(f"if a rank dies, the job is relaunched: {self._launch.for_network}")
-            if (allocation := self._launch.allocation) is not None and len(allocation.slots) > 1:
-                undo.enter_context(sweeping(allocation.slots, attempt.supervisor_id, self._launch.environ))
+            if hosts := self._hosts_of_sweepers:
+                spec = SweeperSpec(launch_id=attempt.supervisor_id, hosts=hosts, starter=Process.current())
+                undo.enter_context(sweeping(spec, self._launch.environ))
             while True:
                 try:
                     outcome = self._try(attempt)
@@ -153,6 +157,14 @@ class Supervisor:
     def receive(self, number: int) -> None:
         """Act as if this process had got a signal. Any thread may call this."""
         self._on_signal(number, None)
+
+    @property
+    def _hosts_of_sweepers(self) -> tuple[str, ...]:
+        """The hosts on which Slurm would kill the keepers. Raises UsageError if the job needs srun, and has none."""
+        hosts = () if self._launch.allocation is None else tuple(self._launch.allocation.slots)
+        if len(hosts) > 1:
+            slurm.find_srun(self._launch.environ)
+        return hosts if shutil.which("srun", path=self._launch.environ.get("PATH")) else ()
 
     # ---- one attempt ----
 
@@ -268,7 +280,9 @@ class Supervisor:
     def _give_up(self, outcome: GiveUp, *, is_of_hardware: bool) -> int:
         """Save what the hosts hold, and return the status of the run."""
         self._say(outcome.why)
-        saved = None if self._running is None or self._wish.at_once else self._aftermath.save(self._running)
+        # A batch job that is ending can start no step for the errand, so its sweepers save the snapshots.
+        is_left = self._wish.at_once or (self._wish.end and len(self._hosts_of_sweepers) > 1)
+        saved = None if self._running is None or is_left else self._aftermath.save(self._running)
         if is_of_hardware and not self._wish.end:
             return self._aftermath.status_after_fault(self._attempts, saved)
         return outcome.status

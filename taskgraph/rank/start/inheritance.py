@@ -16,23 +16,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.host.left_snapshots import RescueOrder, newest_epoch, read_snapshots, recorded_commit
 from taskgraph.engine.host.roster import close_roster
 from taskgraph.engine.host.stale_runs import remove_left_by_launcher
 from taskgraph.engine.keeper.etcd_keeping import EtcdKeeping
 from taskgraph.engine.keeper.guard import find_keepers
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.ids import Epoch, Host
-from taskgraph.protocol.attempts import first_generation
+from taskgraph.ids import Host
 from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.notes import read_inventory
-from taskgraph.snapshots.pieces import free_unrestorable
-from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.files import write_process
 from taskgraph.system.host_directory import HostDir, machine
 from taskgraph.system.processes import Process, alive, kill, kill_group
-from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.user_directory import shared_memory, user_files
 
@@ -42,16 +38,24 @@ _KILL_S = 10.0
 _UNLOCK_S = 2.0
 
 
-def directories(base: Path, supervisor_id: str) -> Iterator[tuple[HostDir, KeeperSpec]]:
-    """Yield the directories of all jobs of a supervisor on this machine, the oldest attempt first."""
-    found = []
+def all_directories(base: Path) -> Iterator[tuple[HostDir, KeeperSpec]]:
+    """Yield the directories of all jobs of this user on this machine."""
     for path in user_files(base):
         if re.fullmatch(r".+-[0-9a-f]{8}-\d+", path.name):
             with contextlib.suppress(UsageError, OSError, ValueError, KeyError, TypeError):
                 directory = HostDir.open(path)
                 spec = KeeperSpec.decode(directory.spec.read_text(encoding="utf-8"))
-                if spec.attempt is not None and spec.attempt.supervisor_id == supervisor_id and _is_of_here(directory):
-                    found.append((spec.attempt.number, directory, spec))
+                if _is_of_here(directory):
+                    yield directory, spec
+
+
+def directories(base: Path, supervisor_id: str) -> Iterator[tuple[HostDir, KeeperSpec]]:
+    """Yield the directories of all jobs of a supervisor on this machine, the oldest attempt first."""
+    found = [
+        (spec.attempt.number, directory, spec)
+        for directory, spec in all_directories(base)
+        if spec.attempt is not None and spec.attempt.supervisor_id == supervisor_id
+    ]
     for _, directory, spec in sorted(found, key=lambda item: item[0]):
         yield directory, spec
 
@@ -152,27 +156,23 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
             write_process(old.owner, Process.current(), machine())
         end_all(old)
     for old in reversed(others):  # the newest attempt has taken over the slots of the others
-        commit_point = max(commit_point, _recorded_commit(old))
-        entered = max(entered, _newest_epoch(old))
+        commit_point = max(commit_point, recorded_commit(old))
+        entered = max(entered, newest_epoch(old))
         found = _move(old.slots, directory.slots) or found
         _move(old.path / "faults", directory.path / "faults")
-    inherited = _read(directory, attempt, commit_point, entered) if found or commit_point != NO_COMMIT else None
+    has_any = found or commit_point != NO_COMMIT
+    inherited = read_snapshots(directory, attempt.number, commit_point, entered) if has_any else None
     for old in others:
         remove(old)
     return inherited
 
 
-def held_here(attempt: SupervisedAttempt) -> dict[Host, tuple[HostDir, KeeperSpec]]:
-    """Return the directories of this machine with snapshots that can be rescued, by host. They are of the last job."""
+def held_here(attempt: SupervisedAttempt) -> list[tuple[HostDir, RescueOrder]]:
+    """Return the directories of this machine with snapshots that can be rescued. They are of the last job."""
     found = [one for one in directories(shared_memory(), attempt.supervisor_id) if one[0].slots.exists()]
     jobs = {spec.attempt_id: spec.attempt.job for _, spec in found if spec.attempt is not None}
-    last = [(directory, spec) for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]
-    return {spec.host: (directory, spec) for directory, spec in last if spec.for_rescue and not directory.over.exists()}
-
-
-def look_at(directory: HostDir, attempt: SupervisedAttempt) -> InheritedSnapshots:
-    """Return the snapshots in the directory of an earlier attempt, and leave them there. None can be added later."""
-    return _read(directory, attempt, _recorded_commit(directory), _newest_epoch(directory))
+    last = [directory for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]
+    return [(one, order) for one in last if (order := RescueOrder.found_in(one)) and not one.over.exists()]
 
 
 def pass_on(directory: HostDir, commit_point: CommitPoint) -> None:
@@ -182,46 +182,9 @@ def pass_on(directory: HostDir, commit_point: CommitPoint) -> None:
     commits.close()
 
 
-def _recorded_commit(directory: HostDir) -> CommitPoint:
-    try:
-        commits = CommitRecords.open(directory.commits)
-    except (OSError, ValueError):
-        return NO_COMMIT
-    try:
-        return commits.read()[0]
-    finally:
-        commits.close()
-
-
-def _newest_epoch(directory: HostDir) -> Epoch:
-    try:
-        status = RankStatusTable.open(directory.rank_status)
-    except (OSError, ValueError):
-        return -1
-    try:
-        return status.newest_epoch()
-    finally:
-        status.close()
-
-
 def _move(old: Path, new: Path) -> bool:
     try:
         os.rename(old, new)
     except OSError:  # it does not exist, or was moved before
         return False
     return True
-
-
-def _read(
-    directory: HostDir, attempt: SupervisedAttempt, commit_point: CommitPoint, entered: Epoch
-) -> InheritedSnapshots:
-    if not directory.slots.exists():
-        return InheritedSnapshots((), commit_point)
-    slots = SlotDir.open(directory.slots)
-    slots.raise_floor(first_generation(attempt.number))
-    free_unrestorable(slots)
-    held = slots.inventory()
-    newest = max(held, key=lambda slot: slot.generation, default=None)
-    history = () if newest is None else slots.history(newest.generation)
-    generation = -1 if newest is None else newest.generation
-    return InheritedSnapshots(read_inventory(slots), commit_point, generation, history, entered)

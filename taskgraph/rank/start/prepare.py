@@ -8,9 +8,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from taskgraph.checkpoints.place import locate
 from taskgraph.config import Config
-from taskgraph.engine.host.keeper_spec import EtcdPart, KeeperSpec
+from taskgraph.engine.host.keeper_spec import EtcdPart, KeeperSpec, program_id
 from taskgraph.engine.host.roster import add_rank
 from taskgraph.engine.keeper.guard import start_keeper, wait_while_keeper_starts
 from taskgraph.engine.site import ROOT, Site, from_all, together
@@ -74,7 +73,7 @@ def warn_of_few_copies(config: Config, layout: Layout) -> None:
 
 
 def prepare_host(
-    communicator: Intracomm, config: Config, site: Site
+    communicator: Intracomm, config: Config, site: Site, launch_id: str
 ) -> tuple[HostDir, Mapping[Host, InheritedSnapshots]]:
     """Make the directory of each host, start its keeper, and add this rank to the directory.
 
@@ -96,7 +95,7 @@ def prepare_host(
             remove_cancelled(site.host, site.attempt)
         directory = HostDir.create(config.name, site.attempt_id, site.host_index)
         RankStatusTable.create(directory.rank_status, len(site.local)).close()
-        start_keeper(directory, _spec(config, site))
+        start_keeper(directory, _spec(config, site, launch_id))
         return os.fspath(directory.path)
 
     path = from_all(communicator, together(communicator, make))[first]
@@ -143,7 +142,7 @@ def prepare_host(
     return together(communicator, join), inherited
 
 
-def _spec(config: Config, site: Site) -> KeeperSpec:
+def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
     launched_by = launchers(Process.current())
     is_unwatched = site.attempt is None and not is_plain_launch()  # by a supervisor, and by waiters
     is_whole_job = len(site.local) == len(site.hosts)
@@ -166,17 +165,9 @@ def _spec(config: Config, site: Site) -> KeeperSpec:
         supervisor=None if site.attempt is None else site.attempt.supervisor(),
         etcd=_etcd_part(config, site),
         several_machines=site.machine_count > 1,
-        for_rescue=_for_rescue(config),
+        launch_id=launch_id,
+        program=program_id(config.name),
     )
-
-
-def _for_rescue(config: Config) -> dict[str, object]:
-    if config.checkpoint is None or config.needs.recovers_in_place:
-        return {}
-    place = locate(config.checkpoint, os.environ)
-    names = "name", "num_tasks", "seed", "inputs", "resume", "checkpoint_timeout_s", "other_ranks"
-    url = place.path if place.is_local else config.checkpoint  # the program may have changed its directory
-    return {name: getattr(config, name) for name in names} | {"checkpoint": url}
 
 
 def _etcd_part(config: Config, site: Site) -> EtcdPart:

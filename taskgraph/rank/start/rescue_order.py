@@ -1,0 +1,59 @@
+"""Prepare for a launch that ends before its job: let the hosts rescue their snapshots, and explain a requeue."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+
+from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
+from taskgraph.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.checkpoints.place import locate
+from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.config import Config
+from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.engine.site import Site
+from taskgraph.errors import CheckpointError
+from taskgraph.system import slurm
+from taskgraph.system.files import read_process
+from taskgraph.system.host_directory import HostDir
+
+log = logging.getLogger(__name__)
+
+
+def permit_rescue(
+    config: Config, site: Site, directory: HostDir, heartbeat: HeartbeatWriter, resume_point: ResumePoint
+) -> None:
+    """Leave the order for a rescue on this host, and announce in the heartbeat who may carry it out."""
+    assert config.checkpoint is not None
+    has_others = site.machine_count > 1 or slurm.in_batch_job(os.environ)
+    heartbeat.permit_rescue(read_process(directory.keeper), has_others=has_others)
+    if site.index == 0:
+        place = locate(config.checkpoint, os.environ)
+        order = RescueOrder(
+            url=place.path if place.is_local else config.checkpoint,
+            manifest=CheckpointCatalog(heartbeat.store, config, site.attempt_id, resume_point)
+            .blank_manifest()
+            .encode()
+            .decode(),
+            attempt=0 if site.attempt is None else site.attempt.number,
+            host=site.host,
+            position=site.host_index,
+            hosts=len(set(site.hosts)),
+            lookahead=resume_point.decision.lookahead,
+        )
+        with suppress(OSError):  # shared memory is full, which the first snapshot reports
+            order.leave_in(directory)
+
+
+def explain_restart(store: CheckpointStore | None) -> None:
+    """Say that Slurm has restarted the batch job, and why if that is known. The old output may have been replaced."""
+    if not slurm.in_batch_job(os.environ) or not (restarts := slurm.restarts(os.environ)):
+        return
+    number, note = slurm.job_id(os.environ), ""
+    with suppress(CheckpointError):
+        note = "" if store is None else store.take_requeue_note()
+    _, is_ours, why = note.partition(f"{number} {restarts} ")
+    log.warning(
+        "this is restart %d of Slurm job %s%s", restarts, number, f": it was requeued because {why}" if is_ours else ""
+    )

@@ -1,0 +1,157 @@
+"""What one sweeper does when a batch job ends without its program's result: requeue the job, or say so."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from taskgraph.errors import TaskgraphError
+from taskgraph.notices import line_start, notice
+from taskgraph.protocol.requeue import EndedBatchJob, shows_cancellation, shows_lost_daemon, why_not_requeue
+from taskgraph.rank.sweeper.step import SweeperSpec
+from taskgraph.system import slurm
+
+if TYPE_CHECKING:
+    from taskgraph.engine.host.rescue import Rescue
+
+_NOTICE_S = 0.5
+"""Slurm signals the steps one by one. Its notice of a cancellation may follow our SIGTERM by so many seconds."""
+_ANSWER_S = 3.0
+_TAIL = 16 << 20
+"""How many bytes at the end of an output file are searched."""
+
+
+class _Output:
+    """The part of a file that is written from now on. The earlier part may be that of another run."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._start = os.path.getsize(path) if os.path.isfile(path) else None
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines. Raises OSError if they cannot be read."""
+        if self._start is None:
+            raise FileNotFoundError(self.path)
+        with open(self.path, "rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            file.seek(max(self._start if self._start <= size else 0, size - _TAIL))
+            yield from (line.decode(errors="replace") for line in file)
+
+    def append(self, message: str) -> bool:
+        """Add a message. Return False if that fails."""
+        with suppress(OSError):
+            if self._start is not None:
+                with open(self.path, "a", encoding="utf-8") as file:
+                    return bool(file.write(f"{line_start(self.path) or ''}{notice(message)}\n"))
+        return False
+
+
+class MissingResult:
+    """Collects evidence on one host. The sweeper of the first host acts on it, or the next one if that host is lost.
+
+    Attributes
+    ----------
+    problem
+        Why the rescue has failed on this host, if it has.
+    has_lost_first_host
+        Whether this sweeper stands in for that of the first host.
+    """
+
+    def __init__(self, spec: SweeperSpec, environ: Mapping[str, str]) -> None:
+        self._spec, self._environ = spec, environ
+        self._position = int(environ.get("SLURM_PROCID", "0"))
+        self._outputs: list[_Output] = []
+        self._is_batch_job = not spec.launchers
+        self._lost: Future[list[str]] | None = None
+        self.problem = ""
+        self.has_lost_first_host = False
+
+    def begin(self) -> None:
+        """Find the job's standard error, and that of the launcher."""
+        if self._position <= 1:
+            with suppress(TaskgraphError):
+                if (path := slurm.standard_error(self._environ)) is not None:  # an interactive job has none
+                    self._is_batch_job = True
+                    self._outputs = [_Output(path), _Output(self._spec.launcher_output)]
+
+    def look_for_lost_hosts(self) -> None:
+        """Begin to ask which hosts are gone. A silent one takes seconds, which a rescue cannot spare."""
+        if self._lost is None and self._position <= 1 and self._is_batch_job:
+            limit_s = min(_ANSWER_S, 0.3 * self._spec.kill_wait_s)
+            self._lost = ThreadPoolExecutor(1).submit(slurm.lost_hosts, self._spec.hosts, self._environ, limit_s)
+
+    def is_responsible(self) -> bool:
+        """Return whether this sweeper has to stay until the batch job ends."""
+        self.look_for_lost_hosts()
+        if self._lost is not None and self._position == 1:
+            self.has_lost_first_host = self._spec.hosts[0] in self._lost.result()
+        return self._lost is not None and (self._position == 0 or self.has_lost_first_host)
+
+    def report(self, rescue: Rescue | None, ended_at: float) -> None:
+        """Requeue the job if that is right, and end its output with what has become of it.
+
+        Parameters
+        ----------
+        ended_at
+            When this step got SIGTERM, by `time.monotonic`.
+        """
+        saved = ""
+        if rescue is not None:
+            try:
+                if rescue.has_finished():
+                    return
+                saved = _what_is_saved(rescue.outcome(), self.problem)
+            except TaskgraphError as error:
+                saved = f". Its checkpoints cannot be read: {error}"
+        time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
+        loss = self._loss()
+        cause = f", because {loss}" if loss else ""
+        message = f"THE RESULT IS MISSING: job {self._spec.job!r} did not finish{cause}{saved}"
+        message += f". {self._requeue(loss, rescue)}"
+        any(output.append(message) for output in self._outputs)
+
+    def _requeue(self, loss: str, rescue: Rescue | None) -> str:
+        """Requeue the job if that is right. Return what happens next, or what the user has to do."""
+        number, again = slurm.job_id(self._environ), "Submit it again to continue"
+        try:
+            is_queued, allows_requeue = slurm.requeue_state(self._environ)
+            job = EndedBatchJob(
+                loss=loss,
+                restarts=slurm.restarts(self._environ),
+                is_queued=is_queued,
+                allows_requeue=allows_requeue,
+                was_cut_off=self._was_cut_off(),
+            )
+            if (why_not := why_not_requeue(job)) is None:
+                slurm.requeue(number, self._environ)
+        except TaskgraphError as error:
+            return f"Slurm job {number} was not requeued: {error}. {again}"
+        if why_not is None and rescue is not None:
+            with suppress(TaskgraphError):
+                rescue.note_requeue(f"{number} {job.restarts + 1} {loss}")
+        if why_not is None or is_queued:
+            return f"Slurm job {number} has been requeued"
+        return f"Slurm job {number} was not requeued, because {why_not}. {again}" if why_not else again
+
+    def _was_cut_off(self) -> bool | None:
+        with suppress(OSError):
+            return any(shows_cancellation(line, self._environ["SLURM_JOB_ID"]) for line in self._outputs[0].lines())
+        return None
+
+    def _loss(self) -> str:
+        if self._lost is not None and (lost := self._lost.result()):
+            return f"host {lost[0]} was lost" if len(lost) == 1 else f"hosts {', '.join(lost)} were lost"
+        for output in self._outputs:
+            with suppress(OSError):
+                if any(map(shows_lost_daemon, output.lines())):
+                    return "mpirun lost its daemon on another host"
+        return ""
+
+
+def _what_is_saved(checkpoint: object, problem: str) -> str:
+    newest = "It has no checkpoint" if checkpoint is None else f"Its newest checkpoint is {checkpoint}"
+    return f". Its last snapshots could not be saved: {problem}. {newest}" if problem else f". {newest}"

@@ -1,0 +1,217 @@
+"""The sweeper of a host: it rescues and removes the snapshots that a job leaves there.
+
+Slurm kills a keeper as soon as the batch script or the launcher's daemon has exited, whereas a step of its own gets
+SIGTERM when the batch job ends, and SIGKILL only `KillWait` seconds later. So a sweeper claims the directories of its
+launch, and their keepers leave an unfinished job to it. It acts as soon as the launch has ended, because the script may
+go on for hours.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.engine.host.roster import read_roster
+from taskgraph.engine.host.stale_runs import remove_stale_runs
+from taskgraph.engine.keeper.guard import find_keepers
+from taskgraph.errors import TaskgraphError
+from taskgraph.protocol.single_run import SILENT_S
+from taskgraph.rank.start import inheritance
+from taskgraph.rank.sweeper.missing_result import MissingResult
+from taskgraph.rank.sweeper.step import READY, SweeperSpec
+from taskgraph.system import slurm
+from taskgraph.system.files import read_process, write_process
+from taskgraph.system.host_directory import HostDir, machine
+from taskgraph.system.processes import Process, Watch, alive
+from taskgraph.system.user_directory import remove_if_empty, shared_memory
+
+if TYPE_CHECKING:
+    from taskgraph.engine.host.rescue import Rescue
+
+_LOOK_S = 0.2
+_IMPORT_S = 3.0
+"""When the code of the rescue is imported, in seconds: after the start of the job, and before time is short."""
+_LEAVE_S = 5.0
+"""How long the processes of a job that has ended in order may take to clean up, in seconds."""
+_HOLD_S = 3600.0
+_ASK_S = 5.0
+
+
+class Sweeper:
+    """The task of the step on one host."""
+
+    def __init__(self, spec: SweeperSpec) -> None:
+        self._spec = spec
+        self._launcher = spec.launchers.get(machine())
+        self._watch = Watch()
+        self._signalled_at: float | None = None
+        self._ended_at = self._deadline = math.inf  # finite once Slurm is ending the batch job
+        self._supervisor_has_left = self._is_told_over = False
+        self._rescues: dict[tuple[HostDir, RescueOrder], Rescue] = {}
+        self._is_unfinished = False
+        self._missing = MissingResult(spec, os.environ)
+
+    def run(self) -> None:
+        """Wait for the end of the launch, deal with what it leaves, and then with the end of the batch job."""
+        signal.signal(signal.SIGTERM, lambda number, frame: self._on_sigterm())
+        print(READY, flush=True)
+        if self._spec.launchers and self._launcher is None:  # no rank runs on this host
+            return
+        if self._launcher is None:
+            threading.Thread(target=self._listen, daemon=True).start()
+        else:
+            self._watch.add(self._launcher)
+            self._missing.begin()
+
+        self._wait_for_end_of_launch()
+        self._sweep(self._own_directories())
+        with suppress(OSError):
+            remove_stale_runs(shared_memory())  # what a keeper was removing when it was killed
+        for of_user in shared_memory().glob(f"taskgraph-{os.geteuid()}*"):
+            remove_if_empty(of_user)
+        # Ranks that Slurm has stopped may have saved their state, but their output may have died with the script.
+        self._is_unfinished |= self._batch_job_ends() and bool(self._rescues)
+        if self._is_unfinished and not self._is_told_over and self._missing.is_responsible():
+            self._see_batch_job_out()
+
+    # ---- waiting ----
+
+    def _on_sigterm(self) -> None:
+        self._signalled_at = self._signalled_at or time.monotonic()
+        self._watch.wake()
+
+    def _listen(self) -> None:
+        self._is_told_over = bool(sys.stdin.readline())
+        self._supervisor_has_left = True
+        self._watch.wake()
+
+    def _batch_job_ends(self) -> bool:
+        """Return whether Slurm is ending the batch job. SIGTERM alone may be a warning that the user has asked for."""
+        signalled_at, self._signalled_at = self._signalled_at, None
+        if signalled_at is not None and self._deadline == math.inf and slurm.is_ending(os.environ):
+            self._ended_at = signalled_at
+            self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the rest is for the requeue
+            for rescue in list(self._rescues.values()):
+                rescue.deadline = self._deadline
+        return self._deadline < math.inf
+
+    def _launch_has_ended(self) -> bool:
+        return self._supervisor_has_left if self._launcher is None else not alive(self._launcher)
+
+    def _wait_for_end_of_launch(self) -> None:
+        import_at = time.monotonic() + _IMPORT_S
+        while not self._launch_has_ended() and not self._batch_job_ends():
+            directories = self._own_directories()
+            if time.monotonic() > import_at:
+                with suppress(TaskgraphError, OSError):
+                    for directory in directories:
+                        self._rescue_of(directory)
+            # A launcher may hang after the loss of a host. A supervisor's directories wait for its next attempt.
+            if self._launcher is not None:
+                self._sweep([directory for directory in directories if not _has_processes(directory)])
+            self._watch.wait(_LOOK_S)
+
+    def _own_directories(self) -> list[HostDir]:
+        """Return the directories of the launch on this machine, and claim the new ones."""
+        found = [directory for directory, spec in _all_directories() if spec.launch_id == self._spec.launch_id]
+        for directory in found:
+            with suppress(OSError):  # its keeper has just removed it
+                if not directory.sweeper.exists():
+                    write_process(directory.sweeper, Process.current())
+        return found
+
+    # ---- the directories ----
+
+    def _sweep(self, directories: list[HostDir]) -> None:
+        if directories:
+            with ThreadPoolExecutor(len(directories)) as pool:  # the hosts of a machine wait for each other
+                sweeps = [pool.submit(self._sweep_one, directory) for directory in directories]
+                while not all(sweep.done() for sweep in sweeps):
+                    self._batch_job_ends()
+                    self._watch.wait(_LOOK_S / 4)
+            for sweep in sweeps:
+                sweep.result()
+
+    def _sweep_one(self, directory: HostDir) -> None:
+        try:
+            if not directory.over.exists() and (rescue := self._rescue_of(directory)) is not None:
+                self._save(directory, rescue)
+        except (TaskgraphError, OSError) as error:
+            self._missing.problem = str(error)
+        until = time.monotonic() + _LEAVE_S
+        while _has_processes(directory) and time.monotonic() < min(until, self._deadline):
+            time.sleep(_LOOK_S / 4)
+        self._is_unfinished |= directory.slots.exists() and not directory.over.exists()
+        with suppress(TaskgraphError, OSError):
+            inheritance.end_all(directory)
+            inheritance.remove(directory)
+
+    def _rescue_of(self, directory: HostDir) -> Rescue | None:
+        """Return the rescue of a directory, if its job has checkpoints. The first call imports all that it needs."""
+        if (order := RescueOrder.found_in(directory)) is None:
+            return None
+        if (directory, order) not in self._rescues:
+            from taskgraph.engine.host.rescue import Rescue
+
+            rescue = self._rescues[directory, order] = Rescue(directory, order)
+            rescue.deadline = self._deadline
+        return self._rescues[directory, order]
+
+    def _save(self, directory: HostDir, rescue: Rescue) -> None:
+        def is_over() -> bool:
+            is_last_attempt = self._is_told_over or self._deadline < math.inf
+            return is_last_attempt and not _has_ranks(directory)
+
+        # Ranks that have got SIGTERM write a checkpoint by themselves. They cannot if their heartbeat has stopped.
+        def silent_s() -> float | None:
+            return min(SILENT_S, 0.3 * self._spec.kill_wait_s) if self._deadline < math.inf else None
+
+        if rescue.wait_for_end(silent_s, is_over) and not directory.over.exists():
+            self._missing.look_for_lost_hosts()
+            inheritance.end_all(directory)
+            rescue.write()
+
+    # ---- the end of the batch job ----
+
+    def _see_batch_job_out(self) -> None:
+        """Wait until the script has ended, and then requeue the job or say that its result is missing."""
+        may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
+        ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
+        while not self._batch_job_ends():
+            if any(self._is_run_again(spec) for _, spec in _all_directories()):
+                return
+            if ask_at <= (now := time.monotonic()) < ask_until:
+                ask_at = now + _ASK_S
+                with suppress(TaskgraphError):
+                    slurm.requeue_deserted(os.environ)
+            self._watch.wait(_LOOK_S / 2)
+        if self._launcher is not None:  # a supervisor returns a true status, and requeues by itself
+            self._missing.report(next(reversed(self._rescues.values()), None), self._ended_at)
+
+    def _is_run_again(self, spec: KeeperSpec) -> bool:
+        return spec.program == self._spec.program and spec.launch_id != self._spec.launch_id
+
+
+def _all_directories() -> list[tuple[HostDir, KeeperSpec]]:
+    return list(inheritance.all_directories(shared_memory()))
+
+
+def _has_ranks(directory: HostDir) -> bool:
+    with suppress(OSError):  # the keeper has closed the roster, after it had killed the ranks
+        return any(not entry.left and alive(entry.process) for entry in read_roster(directory))
+    return False
+
+
+def _has_processes(directory: HostDir) -> bool:
+    if (keeper := read_process(directory.keeper)) is None:  # it is starting, or was killed while it did
+        return bool(find_keepers(directory)) or _has_ranks(directory)
+    return alive(keeper) or _has_ranks(directory)
