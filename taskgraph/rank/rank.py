@@ -150,7 +150,10 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             if site.rank == ROOT:
                 warn_of_mortality(communicator.size, os.environ, sys.orig_argv, definition.config.needs, obstacle)
                 if definition.config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
-                    warn_of_lost_daemons(communicator.size, site.machine_count, os.environ, sys.orig_argv)
+                    has_option = not waiter.is_plain_launch()
+                    warn_of_lost_daemons(
+                        communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
+                    )
                 _warn_of_slow_network(site, needs_threads=needs_threads)
             if needs_threads and communicator.size > 1:
                 together(communicator, require_threads)

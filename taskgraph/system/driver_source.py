@@ -34,6 +34,11 @@ def shows_tasks(program: Sequence[str]) -> bool:
     return bool(used & {"run", "Job", "pool"}) and not used & _OF_STEPS
 
 
+def shows_job(program: Sequence[str]) -> bool:
+    """Return whether a command is a Python program that starts a job of any kind."""
+    return bool(_used_by(program) & {*_OF_STEPS, *_OF_OTHERS, "Trainer"})
+
+
 def shows_run(program: Sequence[str]) -> bool:
     """Return whether a command is a Python program that uses `taskgraph.run`."""
     return "run" in _used_by(program)

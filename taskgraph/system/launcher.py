@@ -9,6 +9,7 @@ import logging
 import os
 import re
 import shlex
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -60,6 +61,9 @@ class _Family(NamedTuple):
     """Other variables that have to be set, because another family has the first two as well."""
 
 
+PRTERUN = "OMPI_PRTERUN"
+"""Names the program that Open MPI 5's ``mpirun`` executes in place of its own launcher."""
+
 LONE_RANK = "TG_LONE_RANK"
 """Is 1 in a single rank from which ``taskgraph run`` has hidden the variables of Open MPI."""
 
@@ -102,6 +106,8 @@ _LAUNCHERS = frozenset(
         "prun",
         "prte",
         "prted",
+        "ompi-prterun",
+        "ompi-prted",
         "hydra_pmi_proxy",
         "hydra_bstrap_proxy",
         "pmi_proxy",
@@ -235,7 +241,11 @@ def returns_0_without_ranks(launched_by: Sequence[Process], environ: Mapping[str
 
     The daemons ``prte`` and ``prted`` may run others.
     """
-    return survives(environ) and bool(launched_by) and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun"))
+    return (
+        survives(environ)
+        and bool(launched_by)
+        and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun", "ompi-prterun"))
+    )
 
 
 def survivable_command(ranks: int, argv: Sequence[str]) -> str:
@@ -249,18 +259,23 @@ def _supervised_command(ranks: int, argv: Sequence[str]) -> str:
     return shlex.join(["taskgraph", "run", "-n", str(ranks), *([] if is_plain else ["python"]), *argv[1:]])
 
 
-def warn_of_lost_daemons(ranks: int, machines: int, environ: Mapping[str, str], argv: Sequence[str]) -> None:
-    """Log a warning if Open MPI's launcher may end the job with status 0 before it has finished.
+def warn_of_lost_daemons(
+    ranks: int, machines: int, environ: Mapping[str, str], argv: Sequence[str], *, has_ft_option: bool
+) -> None:
+    """Log a warning if Open MPI's launcher ends the job when it loses a host.
 
-    It exits at once when it loses a daemon, without regard to its ranks. So no waiter can change its status.
+    Version 5 exits at once, without regard to its ranks, so no waiter can change its status. Version 6 returns a
+    failure, and goes on if it was given ``--with-ft``.
     """
-    if machines > 1 and "PRTE_LAUNCHED" in environ and not from_environment("supervised", environ):
-        log.warning(
-            "this job runs on %d hosts. If mpirun loses one, or its daemon there, it ends the job and may return 0; "
-            "to survive that, start it with: %s",
-            machines,
-            _supervised_command(ranks, argv),
-        )
+    if machines == 1 or "PRTE_LAUNCHED" not in environ or from_environment("supervised", environ):
+        return
+    loses = f"this job runs on {machines} hosts. If mpirun loses one, or its daemon there, it ends the job"
+    supervised, prterun = _supervised_command(ranks, argv), Path(sys.executable).with_name("taskgraph-prterun")
+    remedy = f"export {PRTERUN}={shlex.quote(str(prterun))} before mpirun, or " * prterun.exists()
+    if environ.get("OMPI_VERSION", "5").startswith("5"):
+        log.warning("%s and may return 0; to survive that, %sstart it with: %s", loses, remedy, supervised)
+    elif not has_ft_option:
+        log.warning("%s; to survive that, pass --with-ft ulfm to mpirun, or start it with: %s", loses, supervised)
 
 
 def warn_of_lone_tasks(environ: Mapping[str, str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 
 import pytest
 
@@ -61,11 +62,28 @@ def test_the_advice_has_only_what_helps_against_the_obstacle(caplog, obstacle, a
 
 
 @pytest.mark.parametrize(
-    ("machines", "environ", "warnings"), [(2, {}, 1), (1, {}, 0), (2, {"TASKGRAPH_SUPERVISED": "an attempt"}, 0)]
+    ("machines", "environ", "has_ft_option", "warning"),
+    [
+        (
+            2,
+            {"OMPI_VERSION": "5.0.11"},
+            False,
+            "may return 0; to survive that, export OMPI_PRTERUN=/.*/taskgraph-prterun",
+        ),
+        (2, {"OMPI_VERSION": "5.0.11"}, True, "may return 0; .* or start it with: taskgraph run -n 4 d.py"),
+        (2, {"OMPI_VERSION": "6.0.0"}, False, "it ends the job; to survive that, pass --with-ft ulfm to mpirun"),
+        (2, {"OMPI_VERSION": "6.0.0"}, True, "^$"),
+        (1, {}, False, "^$"),
+        (2, {"TASKGRAPH_SUPERVISED": "an attempt"}, False, "^$"),
+    ],
 )
-def test_a_job_on_several_hosts_says_that_mpirun_may_return_0_for_a_lost_one(caplog, machines, environ, warnings):
-    warn_of_lost_daemons(4, machines, {"PRTE_LAUNCHED": "1", **environ}, ["python", "d.py"])
-    assert caplog.text.count("may return 0; to survive that, start it with: taskgraph run -n 4 d.py") == warnings
+def test_a_job_on_several_hosts_says_what_its_mpirun_does_for_a_lost_one(
+    caplog, machines, environ, has_ft_option, warning
+):
+    warn_of_lost_daemons(
+        4, machines, {"PRTE_LAUNCHED": "1", **environ}, ["python", "d.py"], has_ft_option=has_ft_option
+    )
+    assert re.search(warning, caplog.text)
 
 
 @pytest.mark.parametrize("program", [["d.py", "-n", "1"], ["-u", "d.py"], ["-m", "a.b"], ["/env/bin/train", "x.py"]])
