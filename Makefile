@@ -20,6 +20,8 @@
 #     oldest-torch-test  the trainer with PyTorch 2.6, NumPy 2.0 and timm from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
+# make open-mpi-6-test  the same cluster with Debian unstable's Open MPI 6. WHEEL=dist/... tests a wheel, not the source
+# make mpich-cluster-test  the tests of plain batch scripts in that cluster, with conda-forge's MPICH; needs micromamba
 # make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
 #                       cgroup v1; needs micromamba
@@ -67,7 +69,7 @@ JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
 .PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
-    kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
+    open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
 
@@ -171,6 +173,13 @@ gpu-test: build $(VENV)/.torch
 cluster-test: build $(VENV)/.torch
 	python -m pytest -W error tests/cluster tests/checkpoints/test_checkpoint_file.py
 	python -m pytest -W error -m useradd
+
+mpich-cluster-test: build
+	buildsystem/test-with-conda.sh $(VENV)/mpich \
+	    'tests/cluster/test_own_script.py -k (cancelled_job)or(dead_rank)or(n2-False)' python=3.11 mpich
+
+open-mpi-6-test: build
+	buildsystem/test-open-mpi-6.sh build/open-mpi-6 tests/cluster/test_open_mpi_6.py
 
 scale-test: build $(VENV)/.extra-test
 	python -m pytest -W error -s tests/scale

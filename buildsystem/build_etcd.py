@@ -20,7 +20,7 @@ import sys
 import tarfile
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
@@ -30,6 +30,7 @@ MIRROR = os.environ.get("DEBIAN_MIRROR", "https://deb.debian.org/debian")
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 MAIN = "go.etcd.io/etcd/server"
 TIMEOUT_S = 1800
+_OF_GO = re.compile("golang")
 _UPSTREAM = re.compile(r"\.orig\.tar\.\w+ ")
 
 
@@ -77,11 +78,14 @@ class Unstable:
         }
         return run("apt-get", "-qq", *(f"-o{key}={value}" for key, value in settings.items()), *arguments, cwd=cwd)
 
-    def unpack(self, *names: str) -> dict[Path, Package]:
-        """Unpack packages and the Go packages that they depend on, and return the package of each file."""
+    def unpack(self, *names: str, only: re.Pattern[str] = _OF_GO, also: Sequence[str] = ()) -> dict[Path, Package]:
+        """Unpack packages, and return the package of each file.
+
+        Of the named packages and those that they depend on, `only` selects some. `also` adds others by themselves.
+        """
         plan = self._apt("install", "--simulate", "--no-install-recommends", *names).splitlines()
-        needed = [line.split()[1] for line in plan if line.startswith("Inst golang")]
-        self._apt("download", *needed, cwd=self._work / "packages")
+        needed = [line.split()[1] for line in plan if line.startswith("Inst ") and only.match(line.split()[1])]
+        self._apt("download", *needed, *also, cwd=self._work / "packages")
         owners: dict[Path, Package] = {}
         for file in (self._work / "packages").iterdir():
             fields = run("dpkg-deb", "--show", "--showformat=${source:Package} ${source:Version} ${Package}", file)

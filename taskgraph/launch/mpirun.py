@@ -68,6 +68,11 @@ class Launcher:
         """True if a job can continue when one of its ranks dies."""
         return self.mpi.name == "Open MPI" and int(self.mpi.version.split(".")[0]) >= 5
 
+    @property
+    def daemon(self) -> str:
+        """The program that Open MPI runs on other hosts. Version 6 renames it if it brings its own runtime."""
+        return "ompi-prted" if Path(self.path).resolve().with_name("ompi-prted").exists() else "prted"
+
     def line_start(self, *, ulfm: bool) -> list[str]:
         """Return the words with which each command begins. With `ulfm`, the job goes on when a rank dies."""
         is_root = self.mpi.name == "Open MPI" and os.geteuid() == 0
@@ -309,7 +314,7 @@ def _wrapped_daemons(launcher: Launcher, option_text: str, environ: Mapping[str,
     """Return the options by which the daemons outlive Slurm's SIGTERM, unless the user starts them in another way."""
     if not launcher.survives_ranks or re.search("launch.agent", " ".join([option_text, *environ])):
         return []
-    agent = [sys.executable, "-I", "-S", str(Path(__file__).with_name("daemon_wrapper.py")), "prted"]
+    agent = [sys.executable, "-I", "-S", str(Path(__file__).with_name("daemon_wrapper.py")), launcher.daemon]
     if any(" " in word for word in agent):  # Open MPI splits the command at spaces, and knows no quotes
         return []
     return ["--prtemca", "prte_launch_agent", " ".join(agent)]

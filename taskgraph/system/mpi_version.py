@@ -33,7 +33,7 @@ _FAMILIES = (
     ("MPICH", re.compile(r"MPICH Version\s*:\s*([\w.]+)")),
 )
 
-_OPEN_MPI_MAJORS = ("4", "5")  # these share one ABI
+_OPEN_MPI_MAJORS = ("4", "5", "6")  # these share one ABI
 _BYTE_OF_MPICH = 0x4C00010D  # the handle MPI_BYTE in each library with the ABI of MPICH
 _ASK = """
 import mpi4py
@@ -154,7 +154,7 @@ def _choose(abis: list[str], found: Mpi, folder: Path) -> None:
     is_open_mpi = found.name == "Open MPI" and found.version.split(".")[0] in _OPEN_MPI_MAJORS
     abi = "mpich" if MPI.BYTE.handle == _BYTE_OF_MPICH else "openmpi" if is_open_mpi else None
     if abi is None or abi not in abis:
-        raise MpiMismatch("Open MPI 4 and 5 and the ABI of MPICH", str(found))
+        raise MpiMismatch("Open MPI 4 to 6 and the ABI of MPICH", str(found))
     # The modules name no library, because each vendor has another name for it. They take the symbols that mpi4py uses.
     ctypes.CDLL(MPI.__file__, os.RTLD_NOLOAD | os.RTLD_GLOBAL)
     if str(folder / abi) not in _native.__path__:
