@@ -14,7 +14,7 @@ from pathlib import Path
 from build_etcd import Unstable
 
 # Programs of the system stay as they are, and no test needs the compilers of AMD's GPUs.
-_WANTED = re.compile(r"(?!.*(systemd|perl|llvm|clang|z3|amd|hsa))(lib|openmpi|prrte|zlib)")
+_WANTED = re.compile(r"(?!.*(systemd|perl|llvm|clang|z3|amd|hsa))(lib|ibverbs|openmpi|prrte|zlib)")
 
 
 def main(directory: Path) -> None:
