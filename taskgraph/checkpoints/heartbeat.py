@@ -111,7 +111,7 @@ def find_live(
     """
 
     def look() -> OtherRuns:
-        others = store.heartbeats(lambda run: run != own.run)
+        others = {run: heartbeat for run, heartbeat in store.heartbeats().items() if run != own.run}
         seen = check.check({run: (heartbeat, signs_of(heartbeat, own)) for run, heartbeat in others.items()}, clock())
         rescued = [others[run] for run in seen.gone if is_being_rescued(others[run])]
         return replace(seen, waits=(*seen.waits, *rescued))

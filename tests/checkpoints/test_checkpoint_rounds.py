@@ -364,7 +364,7 @@ def asked_to_stop(there: There) -> list[Ending]:
     """Let a rank be told to end the job; return the endings that are asked for from now on."""
     endings: list[Ending] = []
     there.rounds.ask_end = endings.append
-    there.all[1]._request_stop(signal.SIGUSR1)
+    there.all[1]._request_stop(signal.SIGUSR1, is_damaged=False)
     there.all[1].run_once()
     there.hear()
     return endings
@@ -399,7 +399,7 @@ def test_sigterm_and_a_second_signal_bring_the_deadline_forward(there, signals, 
     there.gate.may_begin(3)
     endings = asked_to_stop(there)
     for number in signals:
-        there.all[0]._request_stop(number)
+        there.all[0]._request_stop(number, is_damaged=False)
     for seconds in (0, 0, after_s, 0, 0):
         there.now += seconds
         there.passes()
@@ -511,7 +511,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
     (tmp_path / "store").write_text("in the way")
     there.run_to(3)
     endings = asked_to_stop(there)
-    there.all[0]._request_stop(signal.SIGUSR1)  # the batch system sends the signal to all ranks
+    there.all[0]._request_stop(signal.SIGUSR1, is_damaged=False)  # the batch system sends the signal to all ranks
     there.passes(1)
     there.hear()
     there.run_to(4)
@@ -520,7 +520,7 @@ def test_a_second_request_ends_a_job_whose_checkpoint_cannot_be_written(there, t
         there.hear()
     assert endings == []
     assert "The job continues, and another signal ends it without a checkpoint" in caplog.text
-    there.all[0]._request_stop(signal.SIGTERM)
+    there.all[0]._request_stop(signal.SIGTERM, is_damaged=False)
     there.passes(1)
     there.hear()
     there.passes(1)
