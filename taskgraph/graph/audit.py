@@ -17,7 +17,6 @@ from contextlib import contextmanager
 import numpy as np
 
 from taskgraph._native.aligned import call_with_zeros
-from taskgraph.errors import UsageError
 from taskgraph.graph.beginning import beginning_of
 from taskgraph.graph.carried import CarriedValues, LossCause, Question
 from taskgraph.graph.driver import DriverVariables, changed_by_init
@@ -38,7 +37,7 @@ from taskgraph.state import own_device, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.audit import versions_read
 from taskgraph.state.contents import Cache
-from taskgraph.state.gaps import Gap
+from taskgraph.state.gaps import Gap, GapReporter
 from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.own_context import set_context
@@ -57,7 +56,6 @@ SHORT_EPOCH_S, SCAN_EVERY_S = 0.001, 0.2
 """With shorter epochs than the former, rounds of scans are at least the latter apart."""
 MAX_EPOCHS_UNSEEN = 20_000
 """The clock is read at least this often, since epochs may become slower."""
-MAX_FINDINGS = 8
 
 
 def next_look(epochs: int, running_s: float, cost_s: float) -> int:
@@ -102,9 +100,8 @@ class GraphAudit:
         self._first_tasks: list[CarriedValues] = []
         self._turns = deque[CarriedValues]()
         self._with_news: set[TaskId] = set()
-        self._said: set[object] = set()
-        self._asked: set[object] = set()
-        self._findings: list[tuple[object, Gap]] = []
+        self._reporter = GapReporter(is_strict=bool(definition.config.strict))
+        self._unreported: dict[object, Gap] = {}
         self.reasons: tuple[str, ...] = ()
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
@@ -412,21 +409,17 @@ class GraphAudit:
     # ---- findings ----
 
     def _note(self, key: object, finding: Gap | Question) -> None:
-        said = self._said if isinstance(finding, Gap) else self._asked  # questions must not crowd out an alarm
-        if key not in said and len(said) < MAX_FINDINGS:
-            said.add(key)
-            if isinstance(finding, Gap):
-                self._findings.append((key, finding))
-            else:
-                log.warning("%s", finding, extra={"about": key})
+        """Keep a gap for `_report`, because `_harmless` would swallow the error of a strict job."""
+        if isinstance(finding, Gap):
+            self._unreported.setdefault(key, finding)
+        else:
+            self._reporter.ask(str(finding), key)
 
     def _report(self) -> None:
-        findings, self._findings = self._findings, []
-        if findings and self._definition.config.strict:
-            raise UsageError(f"NOT PROTECTED, and the job is strict: {findings[0][1]}")
-        for key, gap in findings:
-            self.reasons += (f"{gap.subject} is {gap.why}",)
-            log.warning("NOT PROTECTED: %s", gap, extra={"about": key})
+        gaps, self._unreported = self._unreported, {}
+        for key, gap in gaps.items():
+            self._reporter.report(gap, key)
+            self.reasons = self._reporter.reasons
 
     @contextmanager
     def _harmless(self) -> Iterator[None]:

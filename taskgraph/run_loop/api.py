@@ -214,7 +214,7 @@ def run(
     if status:
         raise SystemExit(status)
     if 0 in job.made and not any(task.has_looped for task in job.made.values()):
-        program.report_gap(
+        program.reporter.report(
             f"{program.name} ended without a loop over comm.steps, so it was not protected: a failure or a time limit "
             "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`"
         )
@@ -262,7 +262,7 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
         return task
 
     job.set_task_builder(build)
-    job.private, program.is_strict = program.private, bool(job.config.strict)
+    job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
     if job.config.checkpoint is not None:
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):

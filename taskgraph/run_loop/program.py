@@ -33,6 +33,7 @@ from taskgraph.run_loop.sandbox.recording import Recording
 from taskgraph.run_loop.sandbox.standard_input import StandardInput
 from taskgraph.run_loop.step_counts import without_counts
 from taskgraph.run_loop.transcript import Transcript
+from taskgraph.state.gaps import GapReporter
 from taskgraph.state.origin import add_package_of, runs_program
 from taskgraph.system.once import shared_logger
 
@@ -84,17 +85,14 @@ class Program:
         What each task has done in this process after the last boundaries, by their times. 0: after its start.
     lost
         What the loop has changed at module level of this process, as an error. No task can restart here then.
-    is_strict, refusal
-        The option ``strict``, and the error that it has caused.
+    reporter
+        Reports what a failure would lose.
 
     Raises
     ------
     UsageError
         `function` is no function, or `args` do not fit it.
     """
-
-    is_strict = False
-    refusal: UsageError | None = None
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         function, keywords = _without_partial(function)
@@ -117,6 +115,7 @@ class Program:
         self.answers: dict[TaskId, Recording] = {}
         self.transcripts: dict[TaskId, dict[int, Transcript]] = {}
         self.lost: UsageError | None = None
+        self.reporter = GapReporter(is_strict=False)
         self._warned_of: set[str] = set()
         self._threads = threading.enumerate()
         self.private = PrivateValues()
@@ -143,23 +142,13 @@ class Program:
         name = type(self._owner).__name__ if self.function.__name__ == "__call__" else self.function.__name__
         return name.strip("_") if name.strip("_").isidentifier() else "program"
 
-    def report_gap(self, message: str, topic: str | None = None) -> None:
-        """Warn that the job is not protected, only once if there is a `topic`. Raise `UsageError` if it is strict."""
-        if self.is_strict:
-            self.refusal = UsageError(f"NOT PROTECTED, and the job is strict: {message}")
-            raise self.refusal
-        if topic not in self._warned_of:
-            self._warned_of.update([topic] if topic else [])
-            log.warning("%s", message)
-
     def warn_of_unseen(self, objects: Iterable[str]) -> None:
         """Warn once of each object outside of the function that a failure would reset."""
         for one in objects:
-            self.report_gap(
+            self.reporter.report(
                 f"{one} cannot be copied. The tasks of a process share it, and a task that moves gets another "
                 "process's object: the loop must not change it. Use tg.register to define how it is saved, or "
-                "tg.scratch if the result does not depend on it",
-                topic=one,
+                "tg.scratch if the result does not depend on it"
             )
 
     def list_changes(self, task: TaskId, changes: str) -> None:
@@ -193,23 +182,21 @@ class Program:
         """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
         for thread in threading.enumerate():
             if thread not in self._threads and runs_program(thread):
-                self.report_gap(
+                self.reporter.report(
                     f"the thread {thread.name} runs across steps. After a failure it restarts and loses its "
                     "variables: if the result depends on it, join it in each step, or use a "
                     "concurrent.futures.Executor, whose results are kept",
-                    topic="threads",
+                    key="threads",
                 )
 
     def warn_of_difference(self, difference: str) -> None:
         """Warn once that a repeated step differs. Even a strict job continues, since a timer may be the cause."""
-        if "difference" not in self._warned_of:
-            self._warned_of.add("difference")
-            log.warning(
-                "the steps that were repeated after the failure differ from their first run: %s. Unless this depends "
-                "on the time, the result may differ from that of a run without failures: look for state that "
-                "taskgraph cannot see, such as random numbers within a compiled library, and set it in each step",
-                difference,
-            )
+        self.reporter.ask(
+            f"the steps that were repeated after the failure differ from their first run: {difference}. Unless this "
+            "depends on the time, the result may differ from that of a run without failures: look for state that "
+            "taskgraph cannot see, such as random numbers within a compiled library, and set it in each step",
+            key="difference",
+        )
 
     def inputs(self) -> Inputs:
         """Describe the arguments that a run must have in common with the one that wrote its checkpoint.

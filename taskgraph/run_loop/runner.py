@@ -180,7 +180,7 @@ class Runner:
         try:
             self.result = self._call()
             self._replay.end()
-            if failure := self._failure or self._program.refusal:  # the function may have caught it
+            if failure := self._failure or self._program.reporter.refusal:  # the function may have caught it
                 raise failure
             self._keeps_result = self._can_keep_result()
             self._count_last_loop()
@@ -220,7 +220,7 @@ class Runner:
             dumps(self.result)
         except Exception as error:
             lost = f"the result of task {self.id} will be lost if this process dies"
-            self._program.report_gap(f"{lost}, as it cannot be copied: {error}")
+            self._program.reporter.report(f"{lost}, as it cannot be copied: {error}")
             return False
         return True
 
@@ -314,7 +314,7 @@ class Runner:
             if not self._has_warned_of_state:
                 price = "end the job" if self._program.lost else "cost all steps since then"
                 unsaved = f"task {self.id} cannot be saved from step {self.count.step} on"
-                self._program.report_gap(f"{unsaved}, and a failure would {price}: {state}")
+                self._program.reporter.report(f"{unsaved}, and a failure would {price}: {state}")
             self._has_warned_of_state = True
             return False
         if self._is_watched:

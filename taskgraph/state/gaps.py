@@ -1,8 +1,21 @@
-"""What a resume would not bring back. A job with `taskgraph.steps` that has such a gap says ``NOT PROTECTED``."""
+"""State that a failure would lose, and how every kind of program reports it as ``NOT PROTECTED``."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
+
+from taskgraph.errors import UsageError
+from taskgraph.system.once import shared_logger
+from taskgraph.system.warning_handler import warn_anyway
+
+log = shared_logger(__name__)
+
+MOST_FINDINGS = 8
+"""A job reports at most this many gaps, and as many questions."""
+
+_LABEL = "NOT PROTECTED"
 
 
 class Gap(NamedTuple):
@@ -28,12 +41,78 @@ class Gap(NamedTuple):
     is_lossy: bool = True
     stops_resume: bool = False
 
+    @property
+    def brief(self) -> str:
+        """The gap without its remedy."""
+        return f"{self.subject} is {self.why}"
+
     def __str__(self) -> str:
-        return f"{self.subject} is {self.why}. {self.remedy}"
+        return f"{self.brief}. {self.remedy}"
+
+
+def labeled(finding: Gap | str) -> str:
+    """Return a finding with the label that users and their scripts search for."""
+    return f"{_LABEL}: {finding}"
+
+
+class GapReporter:
+    """Reports the findings of one job in one process, each at most once.
+
+    A *gap* is certain: it has the label, and ends a strict job. A *question* may be harmless, and only warns.
+
+    Parameters
+    ----------
+    is_strict
+        Whether a gap is an error.
+    warn
+        Shows a warning, given its text and its key. By default, only the first rank that has a warning shows it.
+
+    Attributes
+    ----------
+    gaps
+        The reported gaps, by key. Other threads read it, so it is replaced and never changed.
+    refusal
+        The error that a gap has caused. The program may have caught it.
+    """
+
+    def __init__(self, *, is_strict: bool, warn: Callable[[str, object], None] = partial(warn_anyway, log)) -> None:
+        self.is_strict, self._warn = is_strict, warn
+        self.gaps: dict[object, Gap | str] = {}
+        self.refusal: UsageError | None = None
+        self._asked: set[object] = set()
+
+    @property
+    def reasons(self) -> tuple[str, ...]:
+        """Why the job is not protected."""
+        return tuple(gap.brief if isinstance(gap, Gap) else gap for gap in self.gaps.values())
+
+    def report(self, gap: Gap | str, key: object = None, *, may_raise: bool = True) -> None:
+        """Report a gap, unless one with the same key is known. The default key is its subject, or its text.
+
+        Raises
+        ------
+        UsageError
+            The job is strict.
+        """
+        key = key or (gap.subject if isinstance(gap, Gap) else gap)
+        is_new = key not in self.gaps and len(self.gaps) < MOST_FINDINGS
+        if is_new:
+            self.gaps = self.gaps | {key: gap}
+        if self.is_strict and may_raise:
+            self.refusal = UsageError(f"{_LABEL}, and the job is strict: {gap}")
+            raise self.refusal
+        if is_new:
+            self._warn(labeled(gap), key)
+
+    def ask(self, question: Gap | str, key: object) -> None:
+        """Warn of something that may be harmless. Questions have their own limit, so they crowd out no gap."""
+        if key not in self._asked and key not in self.gaps and len(self._asked) < MOST_FINDINGS:
+            self._asked.add(key)
+            self._warn(f"possibly {labeled(question)}" if isinstance(question, Gap) else question, key)
 
 
 GAPS: dict[str, Gap] = {}
-"""The gaps of this process, by subject. The ranks tell them at their next meeting."""
+"""The gaps of this process under `taskgraph.steps`, by subject. The ranks exchange them at their next meeting."""
 
 
 def note_gap(gap: Gap) -> None:

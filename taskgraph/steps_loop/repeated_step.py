@@ -22,6 +22,7 @@ from taskgraph.notices import say
 from taskgraph.protocol.paths import listed, outermost
 from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare, rests_on_samples
 from taskgraph.state.excerpts import Excerpt, Excerpts
+from taskgraph.state.gaps import labeled
 from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.verification import Verification
@@ -170,7 +171,7 @@ class RepeatedStep:
                 )
                 verification.doubted(step, own.paths if own.agreement is Agreement.DOUBTFUL else ())
             case Agreement.DIFFERENT:
-                self._warn(f"NOT PROTECTED: {step} was repeated and gave different values for {names}. {_ADVICE}")
+                self._warn(labeled(f"{step} was repeated and gave different values for {names}. {_ADVICE}"))
                 return names
         return None
 

@@ -6,16 +6,14 @@ import json
 import logging
 import math
 from collections.abc import Iterable
+from typing import cast
 
-from taskgraph.errors import UsageError
 from taskgraph.notices import say
-from taskgraph.state.gaps import GAPS, Gap
+from taskgraph.state.gaps import GAPS, MOST_FINDINGS, Gap, GapReporter, labeled
 from taskgraph.steps_loop.meetings import Meetings
+from taskgraph.system.warning_handler import warn_anyway
 
 log = logging.getLogger(__name__)
-
-MOST = 8
-"""A job names so many gaps."""
 
 
 class Protection:
@@ -28,22 +26,25 @@ class Protection:
 
     Attributes
     ----------
-    gaps
-        Those of all ranks, by subject. Other threads may read it, so it is replaced and never changed.
     lost
         The subjects that a resume has gone without.
     """
 
     def __init__(self, meetings: Meetings, *, is_strict: bool) -> None:
-        self._meetings, self._is_strict = meetings, is_strict
-        self.gaps: dict[str, Gap] = {}
+        self._meetings = meetings
+        self._reporter = GapReporter(is_strict=is_strict, warn=lambda text, key: self.warn(text))
         self.lost: tuple[str, ...] = ()
         self._warnings: list[str] = []
 
     @property
+    def gaps(self) -> dict[str, Gap]:
+        """Those of all ranks, by subject."""
+        return cast("dict[str, Gap]", self._reporter.gaps)
+
+    @property
     def has_news(self) -> bool:
         """Whether this rank has a gap that the others do not know."""
-        return len(self.gaps) < MOST and not GAPS.keys() <= self.gaps.keys()
+        return len(self.gaps) < MOST_FINDINGS and not GAPS.keys() <= self.gaps.keys()
 
     @property
     def lossy(self) -> tuple[str, ...]:
@@ -60,30 +61,27 @@ class Protection:
         """
         rank = self._meetings.rank
         while (first := -self._meetings.meet("at a gap", -rank if self.has_news else -math.inf)[0]) < math.inf:
-            own = [one for one in GAPS.values() if one.subject not in self.gaps][: MOST - len(self.gaps)]
-            news = [Gap(*one) for one in json.loads(self._meetings.broadcast(json.dumps(own), int(first)))]
-            self.gaps = self.gaps | {one.subject: one for one in news}
-            if self._is_strict and may_raise:
-                raise UsageError(f"NOT PROTECTED, and the job is strict: {news[0]}")
-            self.warn(*(f"NOT PROTECTED: {one}" for one in news))
+            own = [one for one in GAPS.values() if one.subject not in self.gaps][: MOST_FINDINGS - len(self.gaps)]
+            for fields in json.loads(self._meetings.broadcast(json.dumps(own), int(first))):
+                self._reporter.report(Gap(*fields), may_raise=may_raise)
 
     def saved(self) -> None:
         """Note that a boundary has succeeded. All ranks call this."""
         for subject in [one.subject for one in GAPS.values() if not one.is_lossy]:
             del GAPS[subject]
         if len(self.lossy) < len(self.gaps):
-            self.gaps = {subject: self.gaps[subject] for subject in self.lossy}
+            self._reporter.gaps = {subject: self.gaps[subject] for subject in self.lossy}
             self._say(["the job is being saved again"])
 
     def resumed(self, lost: Iterable[str]) -> None:
         """Note what the state lacks that the job has resumed from."""
-        self.lost = tuple(dict.fromkeys(lost))[:MOST]
-        self.warn(*self._of_result())
+        self.lost = tuple(dict.fromkeys(lost))[:MOST_FINDINGS]
+        self.warn(*map(labeled, self._why_wrong()))
         self.log_warnings()
 
     def differed(self, names: str) -> None:
         """Note that a repeated step has given other values. It may have other causes, so a strict job goes on too."""
-        self.lost = tuple(dict.fromkeys((*self.lost, f"whatever has changed {names}")))[:MOST]
+        self.lost = tuple(dict.fromkeys((*self.lost, f"whatever has changed {names}")))[:MOST_FINDINGS]
 
     def warn(self, *texts: str) -> None:
         """Queue warnings that all ranks have, for rank 0 to log.
@@ -97,23 +95,19 @@ class Protection:
     def log_warnings(self) -> None:
         """Log the queued warnings."""
         while self._warnings:
-            log.warning("%s", self._warnings.pop(0))
+            warn_anyway(log, self._warnings.pop(0))
 
     def brief(self) -> list[str]:
         """Return a line for each gap, without its remedy."""
-        return [f"{one.subject} is {one.why}" for one in self.gaps.values()] + self._why_wrong()
+        return [*self._reporter.reasons, *self._why_wrong()]
 
     def sum_up(self, verification: str | None) -> None:
         """Print the last lines of the job. The line on its verification counts only if nothing is known to be lost."""
-        lines = [f"NOT PROTECTED: {one.subject} is {one.why}" for one in self.gaps.values()] + self._of_result()
-        self._say(lines or filter(None, [verification]))
+        self._say([*map(labeled, self.brief())] or filter(None, [verification]))
 
     def _why_wrong(self) -> list[str]:
         without = f"the job has resumed without the state of {', '.join(self.lost)}: the result may be wrong"
         return [without] * bool(self.lost)
-
-    def _of_result(self) -> list[str]:
-        return [f"NOT PROTECTED: {text}" for text in self._why_wrong()]
 
     def _say(self, lines: Iterable[str]) -> None:
         if self._meetings.rank == 0:

@@ -29,6 +29,20 @@ class _LastResort(logging.Handler):
             say(self.format(record))
 
 
+def warn_anyway(logger: logging.Logger, text: str, about: object = None) -> None:
+    """Log a warning, or write it to standard error if the program's configuration of `logging` would drop it.
+
+    ``logging.config.dictConfig`` disables all existing loggers by default, so silence is often not what the user wants.
+    `about` is for the filter of `taskgraph.system.once.shared_logger`.
+    """
+    record = logger.makeRecord(logger.name, logging.WARNING, __file__, 0, "%s", (text,), None, extra={"about": about})
+    handlers = [one for one in handlers_of(record) if not isinstance(one, _LastResort | logging.NullHandler)]
+    if logger.isEnabledFor(logging.WARNING) and any(one.level <= logging.WARNING for one in handlers):
+        logger.handle(record)
+    elif logger.filter(record):
+        say(text)
+
+
 @cache
 def name_warnings() -> None:
     """Let each warning begin with ``taskgraph:``. Each entry point calls this, since an import configures nothing."""

@@ -20,13 +20,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
 from taskgraph.protocol.paths import differing, listed
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
-from taskgraph.state.gaps import Gap
-from taskgraph.system.once import shared_logger
+from taskgraph.state.gaps import MOST_FINDINGS, Gap, GapReporter
 from taskgraph.training.batches import Indices
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
@@ -37,9 +35,7 @@ from taskgraph.training.saved import SavedTraining
 from taskgraph.training.scan import GENERATORS, Scan
 from taskgraph.training.tensors import has_no_gaps, memory_of
 
-log = shared_logger(__name__)
-
-_MOST_FINDINGS, _SAMPLE = 8, 256
+_SAMPLE = 256
 _DEPENDS = "the result depends on the number of ranks, and differs after a failure"
 _DRAW_GLOBALLY = "Draw from the global generators (torch.rand, np.random.rand, random.random), which the trainer seeds"
 _MAKE_A_BUFFER = (
@@ -51,8 +47,9 @@ class TrainerAudit:
     """The `Audit` of a trainer. Its tasks call it, so it asks the engine for no looks between epochs."""
 
     def __init__(self, process: TrainingProcess, saved: SavedTraining, trainer: object, *, is_strict: bool) -> None:
-        self._process, self._saved, self._trainer, self._is_strict = process, saved, trainer, is_strict
+        self._process, self._saved, self._trainer = process, saved, trainer
         recipe = self._recipe = process.recipe
+        self._reporter = GapReporter(is_strict=is_strict)
         self.reasons: tuple[str, ...] = ()
         self._said: set[str] = set()
         self._loading = {"data": recipe.data, "collate": recipe.collate}
@@ -120,11 +117,8 @@ class TrainerAudit:
 
     def add_finding(self, subject: str, why: str, remedy: str) -> None:
         """Report state that is not protected. Raises UsageError if the job is strict."""
-        if self._is_strict:
-            raise UsageError(f"NOT PROTECTED, and the job is strict: {Gap(subject, why, remedy)}")
-        if subject not in self._said and len(self.reasons) < _MOST_FINDINGS:
-            self.reasons += (f"{subject} is {why}",)
-            log.warning("NOT PROTECTED: %s", Gap(subject, why, remedy))
+        self._reporter.report(Gap(subject, why, remedy))
+        self.reasons = self._reporter.reasons
         self._said.add(subject)
 
     # ---- when to look ----
@@ -222,7 +216,7 @@ class TrainerAudit:
             if trial([])[0] != result:  # its kernels do not repeat their bits, so nothing is proved
                 self._ask(listed(change.path for change in changes), "loss or data")
                 return
-            culprits = [change for change in changes[:_MOST_FINDINGS] if trial([change])[0] != result] or changes
+            culprits = [change for change in changes[:MOST_FINDINGS] if trial([change])[0] != result] or changes
             why = f"changed during training, and later micro-batches use its new value: {_DEPENDS}"
             self.add_finding(listed(change.path for change in culprits), why, _MAKE_A_BUFFER)
             self._said.update(change.path for change in changes)
@@ -301,12 +295,12 @@ class TrainerAudit:
 
     def _ask(self, name: str, user: str) -> None:
         """Name a change that may or may not matter. This ends no job."""
-        if name not in self._said:
-            self._process.warn(
-                name,
+        if name not in self._said and 0 in self._process.step.contexts:
+            self._reporter.ask(
                 f"{name} changes during training and is used by {user}, but is not saved, and each process has its "
                 f"own copy. If the result depends on it, pass it in state=, and change it in after_step or "
                 "after_eval. If it is only output, wrap it in tg.scratch. Either way, keep a plain number in a dict",
+                name,
             )
 
 

@@ -211,7 +211,7 @@ def draws_contours(comm):
 def test_a_program_is_warned_of_objects_whose_changes_nobody_would_notice(caplog):
     tg.run(draws_contours, tasks=2, progress="off")
     (line,) = [record.message for record in caplog.records]
-    assert line.startswith("global CONTOURS (SerialContourGenerator) cannot be copied.")
+    assert line.startswith("NOT PROTECTED: global CONTOURS (SerialContourGenerator) cannot be copied.")
 
 
 @functools.cache

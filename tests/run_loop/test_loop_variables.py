@@ -296,7 +296,7 @@ def test_an_object_that_cannot_be_kept_later_on_only_delays_the_next_boundary(ca
     assert repr(tg.run(factorizes_again, tasks=3, progress="off", rehearse=1)) == repr(once)
     said = [record.message for record in caplog.records]
     assert len(said) == 3
-    assert re.fullmatch(r"task 0 cannot be saved from step 4 on, .*: lu is an object that cannot be saved: .*", said[0])
+    assert re.match(r"NOT PROTECTED: task 0 cannot be saved from step 4 on, .*: lu is an object that cannot", said[0])
 
 
 def holds_a_lock(comm):

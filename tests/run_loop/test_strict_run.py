@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from contextlib import suppress
 
@@ -48,7 +49,7 @@ def catches_the_error(comm):
 )
 def test_a_warning_becomes_an_error(program, reason, caplog):
     tg.run(program, **OPTIONS)
-    assert reason in caplog.text
+    assert re.search(f"NOT PROTECTED: .*{reason}", caplog.text)
     with pytest.raises(tg.UsageError, match=f"NOT PROTECTED, and the job is strict: .*{reason}"):
         tg.run(program, strict=1, **OPTIONS)
 

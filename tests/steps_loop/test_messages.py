@@ -91,7 +91,7 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
 def test_a_warning_of_the_first_run_in_a_process_has_our_name():
     command = [sys.executable, "-c", "import taskgraph as tg; tg.run(lambda comm: comm.allreduce(1), tasks=2)"]
     said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr
-    assert said.count("taskgraph: program ended without a loop") == said.count("without a loop") == 1
+    assert said.count("taskgraph: NOT PROTECTED: program ended without a loop") == said.count("without a loop") == 1
 
 
 WITH_A_LOG = """
