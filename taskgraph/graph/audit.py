@@ -33,7 +33,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.definition import Board, JobDefinition
 from taskgraph.snapshots.replica import Replica
-from taskgraph.state import own_device, seeds
+from taskgraph.state import own_device, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.audit import versions_read
 from taskgraph.state.contents import Cache
@@ -404,7 +404,10 @@ class GraphAudit:
                 "a random number generator that all tasks of a process share, and an epoch has drawn from it: the "
                 "result depends on the number of processes, and differs after a failure"
             )
-            self._note(name, Gap(name, why, remedy))
+            if name in random_state.of_thread():  # compiled code may have seeded it in this epoch, which nothing shows
+                self._reporter.ask(Gap(name, why, f"{remedy}. If each call seeds it first, nothing is lost"), name)
+            else:
+                self._note(name, Gap(name, why, remedy))
 
     # ---- findings ----
 

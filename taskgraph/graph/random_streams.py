@@ -34,11 +34,8 @@ def call_apart(key: tuple[int | str, ...], function: Callable[[], _Result]) -> _
     """Do the same as `call_seeded`, and leave the generators as they were."""
     with generators_lock:
         load_adapters()
-        before = random_state.take()
-        try:
+        with random_state.preserved():
             return call_seeded(key, function)
-        finally:
-            random_state.restore(before)
 
 
 def call_seeded(key: tuple[int | str, ...], function: Callable[..., _Result], *arguments: Any) -> _Result:

@@ -56,14 +56,12 @@ class SharedGenerators:
     @contextmanager
     def preserved(self) -> Iterator[None]:
         """Undo the draws that are made in this context."""
-        with generators_lock:
-            of_libraries = random_state.take()
+        with generators_lock, random_state.preserved():
             kinds = [(value, kind) for value in self.of_program.values() if (kind := kind_of(value)) is not None]
             of_program = [(value, kind, kind.content(value)) for value, kind in kinds]
             try:
                 yield
             finally:
-                random_state.restore(of_libraries)
                 for value, kind, content in of_program:
                     kind.fill(value, content)
 

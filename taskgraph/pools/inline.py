@@ -50,10 +50,8 @@ class InlineExecutor(PoolExecutor):
             complete(future, CallOutcome(call.key, "returned", recorded), name, classes)
             return future
 
-        generators = random_state.take()
-        with sequential_joblib():
+        with random_state.preserved(), sequential_joblib():
             outcome = self._runner.run(call, self._imports.begin_call)
-        random_state.restore(generators)
         if isinstance(original := self._runner.error, BdbQuit):
             raise original
         complete(future, outcome, name, classes)

@@ -69,6 +69,7 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, width: int, gene
             stack.enter_context(parallel_config(backend=PoolBackend(executor, width)))
         load_adapters()
         random_state.restore(generators)
+        random_state.seed_thread(generators, 0)
         result = main(executor)
     executor.shutdown()
     if not executor.submitted:

@@ -122,6 +122,13 @@ class GeneratorsOfDevices(Protocol):
         """Return something that changes with each draw, for each generator by its name."""
 
 
+class ThreadGenerators(NamedTuple):
+    """What `taskgraph.adapters.register_thread_generators` was given."""
+
+    memory: Callable[[], dict[str, Any]]
+    seed: Callable[[bytes], None]
+
+
 class Holding(Protocol):
     """Objects that a library holds for the program, such as open figures. `label` names one of them."""
 
@@ -226,8 +233,8 @@ class Libraries:
         What `taskgraph.register_global` was given, by path, and what a job wants to be called after each.
     generators, holdings
         By a name that checkpoints contain.
-    seed_thread, of_thread
-        Seed the generators that each thread has for itself, given 64 bytes, and return their memory by name.
+    thread_generators
+        The generators that each thread has for itself.
     shared_memory
         Make a `SharedMemory`, given the arrays and tensors that the restored function has too.
     in_place
@@ -261,8 +268,7 @@ class Libraries:
     on_global: list[Callable[[], None]] = field(default_factory=list)
     generators: dict[str, Generators] = field(default_factory=dict)
     holdings: dict[str, Holding] = field(default_factory=dict)
-    seed_thread: list[Callable[[bytes], None]] = field(default_factory=list)
-    of_thread: list[Callable[[], dict[str, Any]]] = field(default_factory=list)
+    thread_generators: list[ThreadGenerators] = field(default_factory=list)
     shared_memory: list[Callable[[Iterable[Any]], SharedMemory]] = field(default_factory=list)
     in_place: set[str] = field(default_factory=lambda: {"numpy", *sys.stdlib_module_names})
     compilers: set[str] = field(default_factory=set)

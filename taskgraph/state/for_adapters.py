@@ -21,6 +21,7 @@ from taskgraph.state.adapter import (
     Holding,
     OpenFile,
     SharedMemory,
+    ThreadGenerators,
     Tracker,
     adapter_of,
     add_rule,
@@ -308,27 +309,23 @@ def lacks_position(iterable: object) -> str | None:
 def register_thread_generators(
     *, memory: Callable[[], dict[str, ctypes.Array[Any]]], seed: Callable[[bytes], None]
 ) -> None:
-    """Save a compiled library's thread-local random number generators.
+    """Seed, save and watch a compiled library's thread-local random number generators.
 
     Parameters
     ----------
     memory
         Returns the memory of the calling thread's generators, keyed by their names in checkpoints.
     seed
-        Seeds them from 64 bytes. `taskgraph.run` calls it in the thread of each task.
+        Seeds them from 64 bytes. It is called wherever taskgraph seeds the other global generators.
     """
-    libraries.of_thread.append(memory)
-    libraries.seed_thread.append(seed)
+    libraries.thread_generators.append(ThreadGenerators(memory, seed))
 
 
 @contextmanager
 def without_drawing() -> Iterator[None]:
     """Restore the global random number generators when this context exits."""
-    before = random_state.take()
-    try:
+    with random_state.preserved():
         yield
-    finally:
-        random_state.restore(before)
 
 
 def not_protected(subject: str, why: str, remedy: str) -> None:

@@ -44,7 +44,7 @@ def isolated(classes: Collection[type]) -> Iterator[None]:
     """
     guard = partial(_refuse_writing, threading.get_ident())
     with ExitStack() as stack, own_work(), warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()):
-        stack.callback(random_state.restore, random_state.take())
+        stack.enter_context(random_state.preserved())
         for undo in _undoers(classes):
             stack.callback(undo)
         audit.listeners.insert(0, guard)

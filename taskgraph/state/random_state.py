@@ -1,4 +1,4 @@
-"""Give each task its own copy of the global generators of random numbers.
+"""Seed, save and watch the global generators of random numbers, and give each task of a loop its own copy of them.
 
 If the script has seeded a generator, for example by ``np.random.seed(42)``, each task starts with that state, as each
 process of an MPI program does. Otherwise each task has its own seed, which depends on the seed of the job.
@@ -10,20 +10,24 @@ import _random
 import ctypes
 import pickle
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, cast
+from hashlib import blake2b
+from itertools import starmap
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from taskgraph._native.interpreter import exchange
-from taskgraph.state.adapter import GeneratorsOfDevices, libraries
+from taskgraph.state.adapter import Generators, GeneratorsOfDevices, ThreadGenerators, libraries
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.tasks.pickled_names import THIRD_GENERATOR
 
 States = tuple[Any, Any, Any]
-"""The states of `random` and `np.random`, and a dictionary with those of other libraries."""
+"""The states of `random` and `np.random`, and a dictionary with those of other libraries, as checkpoints store them.
+A loop saves the generators of its thread as variables (`of_thread`), since another thread may switch its states."""
 
 
 class _Watched:
@@ -159,26 +163,88 @@ def restore(states: States) -> None:
         one.restore(others.get(name))
 
 
+class _Global(NamedTuple):
+    """One entry of the list of global generators.
+
+    Attributes
+    ----------
+    take, restore
+        Return and set the state.
+    seed
+        Seeds it with a number of 128 bits.
+    positions
+        Returns something that changes with each draw, by the name that users know.
+    """
+
+    take: Callable[[], Any]
+    restore: Callable[[Any], None]
+    seed: Callable[[int], None]
+    positions: Callable[[], dict[str, object]]
+
+
+_BUILT_IN = (
+    _Global(  # before `random`, whose state its seeding overwrites
+        lambda: _numpy().take(),
+        lambda state: _numpy().restore(state),
+        # `random` is a Mersenne Twister too, and would give the same numbers for one seed.
+        lambda seed: _seed_numpy(seed | 1 << 128),
+        lambda: {"np.random": pickle.dumps(_numpy().take())},
+    ),
+    _Global(_PYTHON.take, _PYTHON.restore, lambda seed: random.seed(seed), lambda: {"random": _PYTHON.take()}),
+)
+
+
+def _of_library(name: str, one: Generators) -> _Global:
+    several = cast(GeneratorsOfDevices, one)
+    return _Global(
+        one.take,
+        one.restore,
+        lambda seed: several.seed(seed >> 65) if hasattr(one, "seed") else one.restore(one.seeded(seed >> 96)),
+        several.positions if hasattr(one, "positions") else lambda: {name: pickle.dumps(one.take())},
+    )
+
+
+def _of_calling_thread(one: ThreadGenerators) -> _Global:
+    def take() -> dict[str, object]:
+        return {name: bytes(memory) for name, memory in one.memory().items()}
+
+    def restore(states: dict[str, bytes]) -> None:
+        for name, memory in one.memory().items():
+            if name in states:
+                ctypes.memmove(memory, states[name], len(states[name]))
+
+    return _Global(take, restore, lambda seed: one.seed(blake2b(seed.to_bytes(16, "little")).digest()), take)
+
+
+def _all() -> list[_Global]:
+    """Return all global generators that code in the calling thread can draw from."""
+    return [
+        *_BUILT_IN,
+        *starmap(_of_library, libraries.generators.items()),
+        *map(_of_calling_thread, libraries.thread_generators),
+    ]
+
+
 def positions() -> dict[str, object]:
-    """Return something that changes with each draw, for each of the process's generators by its name."""
-    found: dict[str, object] = {"random": _PYTHON.take(), "np.random": pickle.dumps(_numpy().take())}
-    for name, generators in libraries.generators.items():
-        if hasattr(generators, "positions"):
-            found |= cast(GeneratorsOfDevices, generators).positions()
-        else:
-            found[name] = pickle.dumps(generators.take())
-    return found
+    """Return something that changes with each draw, for each global generator by its name."""
+    return {name: position for one in _all() for name, position in one.positions().items()}
 
 
 def seed_all(seed: int) -> None:
-    """Seed the process's generators with a number of 128 bits."""
-    _seed_numpy(seed | 1 << 128)  # `random` is a Mersenne Twister too, and would give the same numbers for one seed
-    random.seed(seed)
-    for generators in libraries.generators.values():
-        if hasattr(generators, "seed"):
-            cast(GeneratorsOfDevices, generators).seed(seed >> 65)
-        else:
-            generators.restore(generators.seeded(seed >> 96))
+    """Seed all global generators with a number of 128 bits."""
+    for one in _all():
+        one.seed(seed)
+
+
+@contextmanager
+def preserved() -> Iterator[None]:
+    """Undo the draws and the seeds of all global generators when this context exits."""
+    states = [(one, one.take()) for one in _all()]
+    try:
+        yield
+    finally:
+        for one, state in states:
+            one.restore(state)
 
 
 def _seed_numpy(seed: int) -> None:
@@ -196,13 +262,13 @@ def _seed_numpy(seed: int) -> None:
 
 def seed_thread(states: States, task: int) -> None:
     """Seed the generators that each thread has for itself, given the states that its task starts with."""
-    for seed in libraries.seed_thread:
-        seed(np.random.SeedSequence(states[0][1][:8], spawn_key=(task,)).generate_state(16).tobytes())
+    for one in libraries.thread_generators:
+        one.seed(np.random.SeedSequence(states[0][1][:8], spawn_key=(task,)).generate_state(16).tobytes())
 
 
 def of_thread() -> dict[str, ctypes.Array[Any]]:
     """Return the memory of the generators of this thread (`seed_thread`), by name."""
-    return {name: memory for find in libraries.of_thread for name, memory in find().items()}
+    return {name: memory for one in libraries.thread_generators for name, memory in one.memory().items()}
 
 
 def begin_job(is_seeded: bool) -> States:

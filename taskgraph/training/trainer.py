@@ -221,16 +221,15 @@ class Trainer(Job):
         from taskgraph.training.parameters import Diverged
 
         load_adapters()
-        generators, self._is_running = random_state.take(), True
+        self._is_running = True
         try:
-            with deterministic_kernels() if self._recipe.deterministic else nullcontext():
+            with random_state.preserved(), deterministic_kernels() if self._recipe.deterministic else nullcontext():
                 status = super().start()
         except Diverged as error:
             log.error("job %r failed: %s", self.config.name, error)
             return 1
         finally:
             self._is_running = False
-            random_state.restore(generators)
             if self._process is not None:
                 self._process.reset()
         if status == 0 and self._encoded is None:

@@ -57,9 +57,10 @@ def of_new_rank(states: random_state.States) -> Evidences:
 
 
 def with_new_streams(states: random_state.States, seeds: Mapping[str, int]) -> random_state.States:
-    """Return states in which some generators have new streams, given their seeds by path. This changes the process."""
+    """Return states in which some generators have new streams, given their seeds by path."""
     parts = _parts(states)
     for path in parts.keys() & seeds.keys():
-        random_state.seed_all(seeds[path])
-        parts[path] = _parts(random_state.take()).get(path, parts[path])
+        with random_state.preserved():
+            random_state.seed_all(seeds[path])
+            parts[path] = _parts(random_state.take()).get(path, parts[path])
     return _states(parts, states[2])
