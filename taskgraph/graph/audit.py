@@ -88,7 +88,7 @@ class GraphAudit:
         self._definition = definition
         self._variables = variables
         self._generators: SharedGenerators | None = None
-        self._shared = SharedValues(())
+        self._shared = SharedValues((), variables)
         self._board, self._driver = board, DriverVariables(variables, definition.build)
         self._inits = None if board is None else InitComparison(board)
         self._protected_twice = ProtectedTwice(self._driver, board)
@@ -140,7 +140,7 @@ class GraphAudit:
         with self._harmless():
             self._generators = self._shared_generators()
             around_imports(self._generators.overlooked)  # a module may draw while it is imported
-            self._shared = SharedValues(primaries)
+            self._shared = SharedValues(primaries, self._variables)
             self._protected_twice.begin(primaries)
             self._compare_with_earlier_ranks(self._adopt(primaries))
         self._has_begun = True
@@ -372,9 +372,10 @@ class GraphAudit:
         with self._harmless():
             self._look_at_generators()
             self._look_at_protected()
-            writes = [gap for one in self._replicated for gap in one.findings(goes_on=self._is_watching)]
-            for gap in *writes, *self._shared.findings():
+            for gap in [gap for one in self._replicated for gap in one.findings(goes_on=self._is_watching)]:
                 self._note(gap.subject, gap)
+            for gap, is_certain in self._shared.findings():
+                self._note(gap.subject, gap, is_certain=is_certain)
             if self._is_watching:
                 self._scan(tasks)
             elif self._inits is not None:
@@ -404,19 +405,20 @@ class GraphAudit:
                 "a random number generator that all tasks of a process share, and an epoch has drawn from it: the "
                 "result depends on the number of processes, and differs after a failure"
             )
-            if name in random_state.of_thread():  # compiled code may have seeded it in this epoch, which nothing shows
-                self._reporter.ask(Gap(name, why, f"{remedy}. If each call seeds it first, nothing is lost"), name)
-            else:
-                self._note(name, Gap(name, why, remedy))
+            if may_be_seeded := name in random_state.of_thread():  # nothing shows a seed in compiled code
+                remedy += ". If each call seeds it first, nothing is lost"
+            self._note(name, Gap(name, why, remedy), is_certain=not may_be_seeded)
 
     # ---- findings ----
 
-    def _note(self, key: object, finding: Gap | Question) -> None:
+    def _note(self, key: object, finding: Gap | Question, *, is_certain: bool = True) -> None:
         """Keep a gap for `_report`, because `_harmless` would swallow the error of a strict job."""
-        if isinstance(finding, Gap):
+        if not isinstance(finding, Gap):
+            self._reporter.ask(str(finding), key)
+        elif is_certain:
             self._unreported.setdefault(key, finding)
         else:
-            self._reporter.ask(str(finding), key)
+            self._reporter.ask(finding, key)
 
     def _report(self) -> None:
         gaps, self._unreported = self._unreported, {}

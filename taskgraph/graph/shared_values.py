@@ -1,32 +1,45 @@
-"""Notice that epochs change global variables or attributes of classes, which all tasks of a process share.
+"""Notice that epochs change variables outside of the tasks, which all tasks of a process share.
 
-Only those are looked at that the code of the tasks names, itself or through other functions of the program.
+A change is a gap if the code of the tasks leads to the variable by bare names alone. Behind modules, closures, default
+arguments and wrappers it is only a question, because the timers and memos of decorators look the same there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, CellType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
+from taskgraph.graph.attribute_watch import attributes_of_task
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.shared_generators import GENERATORS
 from taskgraph.graph.task_digests import Digests, TaskDigests, protected_objects
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.replica import Replica
+from taskgraph.state.attributes import class_data
 from taskgraph.state.contents import are_internal
 from taskgraph.state.gaps import Gap
-from taskgraph.state.origin import is_of_program
+from taskgraph.state.globals import Globals, Way
+from taskgraph.state.random_state import is_of_process
+
+_BY_NAME = Way.CLASSES | Way.LOCAL_CLASSES
+_WHY = "shared by all tasks of a process, and an epoch has changed it: a failure would not roll it back"
 
 
 class SharedValues:
-    """Compares the shared values before and after an epoch. So calls between epochs may change them."""
+    """Compares the shared values before and after an epoch. So calls between epochs may change them.
 
-    def __init__(self, primaries: Sequence[Replica]) -> None:
-        self._primaries = primaries
-        self._classes: set[type] = set()
-        self._functions: set[FunctionType] = set()
-        self._globals: dict[str, Mapping[str, Any]] = {}
+    Parameters
+    ----------
+    variables
+        The global variables of the driver. `SharedGenerators` watches the generators among them.
+    """
+
+    def __init__(self, primaries: Sequence[Replica], variables: Mapping[str, object]) -> None:
+        self._primaries, self._of_driver = primaries, variables
+        self._variables: dict[str, tuple[Mapping[str, Any], str]] = {}
+        self._classes: dict[str, type] = {}
+        self._certain: set[str] = set()
         self._values = SimpleNamespace()
         self._digests: TaskDigests | None = None
         self._before: dict[str, Digests] = {}
@@ -37,28 +50,22 @@ class SharedValues:
             self._digests = self._begin()
         self._before = self._checksums(self._digests)
 
-    def findings(self) -> Iterator[Gap]:
-        """Yield each value that the epoch has changed."""
+    def findings(self) -> Iterator[tuple[Gap, bool]]:
+        """Yield each value that the epoch has changed, and whether that is certain to be a gap."""
         before, self._before = self._before, {}
         if not before or self._digests is None:
             return
-        for name, digests in self._checksums(self._digests).items():
-            if name in before and not are_internal(differing(before[name], digests)):
-                why = "shared by all tasks of a process, and an epoch has changed it: a failure would not roll it back"
-                remedy = (
-                    "Keep it in each task, and protect it in init. If the result does not depend on what it holds, "
-                    f"write tg.scratch({name})"
-                )
-                yield Gap(name, why, remedy)
+        for path, digests in self._checksums(self._digests).items():
+            if path in before and not are_internal(differing(before[path], digests)):
+                name, owner = path.removeprefix("global "), path.rpartition(".")[0]
+                if is_certain := (owner if owner in self._classes else path) in self._certain:
+                    harmless = f"If the result does not depend on what it holds, write tg.scratch({name})"
+                else:
+                    harmless = "If it is only a timer or a cache, keep it in a dict, and pass that to tg.scratch"
+                yield Gap(name, _WHY, f"Keep it in each task, and protect it in init. {harmless}"), is_certain
 
     def _begin(self) -> TaskDigests:
-        for cls in {type(replica.task) for replica in self._primaries}:
-            self._follow(cls)
-        saved = [one for replica in self._primaries for one in replica.saved]
-        for function in (function for one in saved for function in (one.save, one.load)):
-            code = getattr(function, "__code__", None)
-            for name in () if code is None else _names_in(code):  # the task protects these by its own functions
-                self._globals.pop(name, None)
+        self._search()
         if not self._read():
             return TaskDigests(self._values, (), ())
         arrays = [array for replica in self._primaries for array in replica.arrays]
@@ -66,24 +73,36 @@ class SharedValues:
         replicated = {one for replica in self._primaries for one in replicated_of(replica.framework)}
         return TaskDigests(self._values, arrays, objects, list(replicated))
 
-    def _follow(self, code: object) -> None:
-        """Find the classes and global variables that a class or function of the program leads to."""
-        code = getattr(code, "__func__", code) if isinstance(code, staticmethod | classmethod) else code
-        if isinstance(code, type) and code not in self._classes and is_of_program(code.__module__):
-            self._classes.add(code)
-            for inner in (*code.__bases__, *vars(code).values()):
-                self._follow(inner)
-        elif isinstance(code, FunctionType) and code not in self._functions and is_of_program(code.__module__):
-            self._functions.add(code)
-            for name in _names_in(code.__code__):
-                self._globals.setdefault(name, code.__globals__)
-                self._follow(code.__globals__.get(name))
+    def _search(self) -> None:
+        tasks = {type(replica.task): replica.task for replica in self._primaries}
+        home = next(iter(tasks)).__module__ if tasks else "__main__"
+        named, reached, saved = Globals(home, _BY_NAME), Globals(home, ~Way(0)), Globals(home, ~_BY_NAME)
+        named.add(*tasks)
+        reached.add(*tasks, *(value for task in tasks.values() for value in attributes_of_task(task).values()))
+        # The task protects by its own functions what these use.
+        savers = (f for replica in self._primaries for one in replica.saved for f in (one.save, one.load))
+        saved.add(*{getattr(function, "__code__", None): function for function in savers}.values())
+        self._variables = {
+            path: (names, name)
+            for path, (names, name) in reached.shared.items()
+            if (name or names[name]) and path not in saved.shared and path not in reached.of_libraries
+        }
+        self._classes = reached.classes
+        self._certain = {path for path, (names, name) in named.shared.items() if type(names[name]) not in GENERATORS}
+        self._certain |= named.classes.keys()
 
     def _read(self) -> dict[str, object]:
-        values = {name: names[name] for name, names in self._globals.items() if name in names}
-        for cls in self._classes:
-            values |= {f"{cls.__name__}.{name}": one for name, one in vars(cls).items() if not name.startswith("__")}
-        return {name: value for name, value in values.items() if _is_state(value)}
+        values = {path: _content(names.get(name)) for path, (names, name) in self._variables.items()}
+        for path, cls in self._classes.items():  # an epoch may add an attribute
+            values |= {f"{path}.{name}": one for name, one in class_data(cls).items()}
+        return {path: value for path, value in values.items() if self._is_state(value)}
+
+    def _is_state(self, value: object) -> bool:
+        """Return False for code, and for the generators that `SharedGenerators` watches."""
+        kind = type(value)
+        if kind in GENERATORS:
+            return not is_of_process(value) and all(value is not one for one in self._of_driver.values())
+        return not (isinstance(value, type | ModuleType) or hasattr(kind, "__get__") or kind.__module__ == "_abc")
 
     def _checksums(self, digests: TaskDigests) -> dict[str, Digests]:
         vars(self._values).update(self._read())
@@ -93,15 +112,10 @@ class SharedValues:
             vars(self._values).clear()  # so that a value lives no longer than without us
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
-
-
-def _is_state(value: object) -> bool:
-    """Return False for code, and for generators of random numbers, which `SharedGenerators` looks at."""
-    kind = type(value)
-    is_code = isinstance(value, type | ModuleType) or hasattr(kind, "__get__") or kind.__module__ == "_abc"
-    return not is_code and kind not in GENERATORS
+def _content(value: object) -> object:
+    """Return what a variable stands for: the content of a cell, the generator of a method, or else its value."""
+    if type(value) is CellType:
+        value = value.cell_contents if value != CellType() else None
+    if isinstance(value, BuiltinMethodType | MethodType) and type(value.__self__) in GENERATORS:
+        return value.__self__
+    return value

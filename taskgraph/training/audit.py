@@ -79,7 +79,8 @@ class TrainerAudit:
 
     def constants(self) -> dict[str, object]:
         """Return the numbers and texts outside the saved objects that the micro-batches use, by path."""
-        found = ((holder.path_of(key), one) for holder in self._of_tasks.holders for key, one in holder.found.items())
+        holders = (holder for holder in self._of_tasks.digested if not holder.is_saved)
+        found = ((holder.path_of(key), one) for holder in holders for key, one in holder.found.items())
         return {path: value for path, value in found if isinstance(value, PLAIN)}
 
     # ---- for the engine ----

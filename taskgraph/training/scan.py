@@ -10,7 +10,7 @@ from __future__ import annotations
 import io
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -22,8 +22,7 @@ import torch
 
 from taskgraph.state import random_state
 from taskgraph.state.adapter import SCRATCH_OBJECTS
-from taskgraph.state.cpython.flow import code_within
-from taskgraph.state.cpython.names import globals_assigned, globals_read
+from taskgraph.state.globals import variables_used
 from taskgraph.state.kinds import SCRATCH, kind_of
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.origin import is_of_program
@@ -63,6 +62,8 @@ class Scan:
 
     Attributes
     ----------
+    digested
+        The holders that count in the digests of checkpoints: all but those behind nested or locally imported modules.
     saved_objects
         What `saved` leads to without passing a global variable, by id.
     reaches_known
@@ -77,6 +78,14 @@ class Scan:
         self._seen: dict[object, object] = {}  # keeps the objects alive, so that no id is used twice
         self._saved = deque(_Visit(name, value, is_saved=True) for name, value in saved.items())
         self._others = deque(_Visit(name, value) for name, value in others.items())
+        self._distant = deque[tuple[Mapping[str, Any], str]]()
+        self._search()
+        self.digested = list(self.holders)
+        while self._distant:
+            self._variable(*self._distant.popleft())
+            self._search()
+
+    def _search(self) -> None:
         while (self._saved or self._others) and len(self._seen) < _MOST_OBJECTS:
             with suppress(Exception):  # an object of a library may raise anything
                 self._visit((self._saved or self._others).popleft())
@@ -181,10 +190,16 @@ class Scan:
                 self._open(holders.Cell(name, cell), visit)
         self._open(holders.Attributes(function.__name__, vars(function)), visit)
         self._follow([(f"{function.__name__}.__defaults__", function.__defaults__)], visit)
-        for variables, name in _globals_of(function):
-            if (id(variables), name) not in self._seen:
-                self._seen[id(variables), name] = variables
-                self._open(holders.GlobalVariable(name, variables), _Visit(name, None))
+        for variables, name, depth in variables_used(function.__code__, function.__globals__):
+            if depth > 1:
+                self._distant.append((variables, name))
+            else:
+                self._variable(variables, name)
+
+    def _variable(self, variables: Mapping[str, Any], name: str) -> None:
+        if (id(variables), name) not in self._seen:
+            self._seen[id(variables), name] = variables
+            self._open(holders.GlobalVariable(name, variables), _Visit(name, None))
 
     def _object(self, visit: _Visit) -> None:
         path, value, cls = visit.path, visit.value, type(visit.value)
@@ -230,15 +245,3 @@ def _is_scratch(value: object) -> bool:
     with suppress(Exception):  # the object refuses to be pickled
         return kind_of(value) is SCRATCH
     return False
-
-
-def _globals_of(function: FunctionType) -> Iterator[tuple[dict[str, Any], str]]:
-    """Yield the global variables that a function uses, including those in other modules of the program."""
-    variables = function.__globals__
-    for code in function.__code__, *code_within(function.__code__):
-        read = [name for name, _ in globals_read(code) if name in variables]
-        for name in *read, *sorted(globals_assigned(code)):
-            if not isinstance(module := variables.get(name), ModuleType):
-                yield variables, name
-            elif _is_users(module.__name__):
-                yield from ((vars(module), attribute) for attribute in code.co_names if attribute in vars(module))

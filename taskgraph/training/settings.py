@@ -65,7 +65,7 @@ class ScriptSettings:
             scan = Scan({name: value}, {}, known - {id(value)})
             known |= scan.saved_objects.keys()
             # A lambda may read the length of its schedule from a global variable.
-            self._holders[name] = [one for one in scan.holders if _has_settings(one, name in self._schedules)]
+            self._holders[name] = [one for one in scan.digested if _has_settings(one, name in self._schedules)]
         self._settings = dict(self._find())
         self.recorded = json.dumps({path: setting.text for path, setting in self._settings.items()})
 

@@ -51,7 +51,7 @@ def test_questions_and_gaps_have_separate_limits():
 
 @pytest.fixture
 def logger(monkeypatch):
-    """Return the reporter's logger, cut off from the handlers of pytest."""
+    """Return the reporter's logger, cut off from its parents."""
     monkeypatch.setattr(gaps.log, "propagate", False)
     monkeypatch.setattr(gaps.log, "handlers", [])
     monkeypatch.setattr(gaps.log, "disabled", False)
@@ -66,14 +66,14 @@ def logger(monkeypatch):
         (lambda logger: None, True),
         (lambda logger: setattr(logger, "disabled", True), False),  # as dictConfig does
         (lambda logger: logger.setLevel(logging.ERROR), False),
-        (lambda logger: logger.handlers[0].setLevel(logging.ERROR), False),
+        (lambda logger: logger.handlers[-1].setLevel(logging.ERROR), False),
         (lambda logger: logging.disable(), False),
         (lambda logger: setattr(logger, "handlers", [logging.NullHandler()]), False),
     ],
 )
 def test_a_gap_goes_to_the_programs_log_or_else_to_standard_error(logger, tmp_path, capsys, silence, reaches_the_file):
     with (tmp_path / "log").open("w") as file:
-        logger.addHandler(logging.StreamHandler(file))
+        logger.handlers = [logging.StreamHandler(file)]  # without those of pytest
         silence(logger)
         GapReporter(is_strict=False).report(GAP)
     line = "NOT PROTECTED: x is lost. Protect it\n"

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import random
 import types
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import numpy as np
 
 from taskgraph.state.cpython.flow import code_within
-from taskgraph.state.cpython.names import changed_argument, changed_outside, globals_read, objects_loaded
-from taskgraph.state.origin import is_of_program
+from taskgraph.state.cpython.names import changed_argument, changed_outside, globals_loaded, objects_loaded
+from taskgraph.state.globals import Globals, Way
 from taskgraph.state.walk import SharedByTasks
 
 
@@ -42,40 +42,31 @@ def depends_on_task(function: types.FunctionType, assigned: Container[str], priv
     """
     if function.__code__.co_varnames[:1] == ("self",):
         return True
-    for one in _called(function):
-        codes = [one.__code__, *code_within(one.__code__)]
-        names = [name for code in codes for name, _ in globals_read(code)]
-        if any(name in assigned for name in names) or any(
-            value in private for value in objects_loaded(codes, one.__globals__)
-        ):
-            return True
-    return False
+    return any(
+        any(name in assigned for code in codes for name in globals_loaded(code))
+        or any(value in private for value in objects_loaded(codes, names))
+        for codes, names in _called(function)
+    )
 
 
-def _called(function: types.FunctionType) -> Iterator[types.FunctionType]:
-    """Yield a function, and the functions of the program that it may call."""
-    todo, seen = [function], {function}
-    while todo:
-        one = todo.pop()
-        yield one
-        used = objects_loaded([one.__code__, *code_within(one.__code__)], one.__globals__)
-        called = {value for value in used if isinstance(value, types.FunctionType) and is_of_program(value.__module__)}
-        todo += called - seen
-        seen |= called
+def _called(function: types.FunctionType) -> list[tuple[list[types.CodeType], Mapping[str, Any]]]:
+    """Return the code of a function and of those that it calls by name, each with the attributes of its module.
+
+    Closures and objects are left out: a timer in a decorator, or a method that is never called, must refuse no program.
+    """
+    used = Globals(function.__module__, Way.MODULES)
+    used.add_code(function.__code__, function.__globals__)
+    return [([code, *code_within(code)], names) for code, names in used.functions.items()]
 
 
 def side_effect(function: types.FunctionType) -> str | None:
     """Return what a function does besides returning a result, or None if nothing was found."""
     if changed := changed_argument(function.__code__):
         return f"changes {changed}"
-    for one in _called(function):
-        codes = [one.__code__, *code_within(one.__code__)]
-        if any(
-            isinstance(getattr(value, "__self__", None), _GENERATORS)
-            for value in objects_loaded(codes, one.__globals__)
-        ):
+    for codes, names in _called(function):
+        if any(isinstance(getattr(value, "__self__", None), _GENERATORS) for value in objects_loaded(codes, names)):
             return "draws random numbers"
-        if changed := next(filter(None, (changed_outside(code, one.__code__) for code in codes)), None):
+        if changed := next(filter(None, (changed_outside(code, codes[0]) for code in codes)), None):
             return f"changes {changed}"
     return None
 

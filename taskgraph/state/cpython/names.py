@@ -24,6 +24,17 @@ def globals_read(code: types.CodeType) -> Iterator[tuple[str, str | None]]:
             yield variable, attribute if then in ATTRIBUTE_LOADS else None
 
 
+def globals_loaded(code: types.CodeType) -> list[str]:
+    """Return the names that `globals_read` yields, in the same order, but much faster."""
+    return [code.co_names[one.argument >> 1] for one in occurrences([code], "LOAD_GLOBAL")]  # the low bit is a flag
+
+
+def modules_imported(codes: Iterable[types.CodeType]) -> list[types.ModuleType]:
+    """Return the loaded modules that some functions import by an absolute name."""
+    names = sorted(names_of(occurrences(codes, "IMPORT_NAME")))
+    return [sys.modules[name] for name in names if issubclass(type(sys.modules.get(name)), types.ModuleType)]
+
+
 def read_by_module(code: types.CodeType) -> set[str]:
     """Return the variables that the code of a module reads outside of its functions."""
     return set(names_of(occurrences([code], "LOAD_NAME")))
