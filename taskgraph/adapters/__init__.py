@@ -5,6 +5,7 @@ one that loads the items of a loop. It may import `outputs`, and all layers belo
 """
 
 from taskgraph.adapters import arrays, loaders
+from taskgraph.outputs.emptied_files import note_open
 from taskgraph.state.adapter import Generators, Holding, OpenFile, Tracker, instances_of, when_steps_begin, within
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.beside import IfPossible, Unsaved
@@ -61,6 +62,7 @@ __all__ = [
     "loaders",
     "named",
     "not_protected",
+    "note_open",
     "own_work",
     "reduce_by_attributes",
     "register_files",

@@ -19,6 +19,7 @@ import numpy as np
 from taskgraph._native.aligned import call_with_zeros
 from taskgraph.graph.beginning import beginning_of
 from taskgraph.graph.carried import CarriedValues, LossCause, Question
+from taskgraph.graph.committed_files import CommittedFiles
 from taskgraph.graph.driver import DriverVariables, changed_by_init
 from taskgraph.graph.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.imports import around_imports
@@ -30,6 +31,7 @@ from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.shared_values import SharedValues
 from taskgraph.graph.task_digests import Digests, TaskDigests, digests_of
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.outputs.emptied_files import building
 from taskgraph.protocol.paths import differing
 from taskgraph.snapshots.definition import Board, JobDefinition
 from taskgraph.snapshots.replica import Replica
@@ -92,6 +94,7 @@ class GraphAudit:
         self._board, self._driver = board, DriverVariables(variables, definition.build)
         self._inits = None if board is None else InitComparison(board)
         self._protected_twice = ProtectedTwice(self._driver, board)
+        self._files = CommittedFiles(board, is_strict=bool(definition.config.strict))
         self._replicated: list[ReplicatedObject] = []
         self._builds = 0
         self._read_by_builds: Cache = {}
@@ -115,7 +118,9 @@ class GraphAudit:
         if self._builds <= FIRST_TASKS:
             with self._harmless():
                 generators = self._shared_generators()
-        with versions_read() as files:
+        config = self._definition.config
+        may_continue = self._has_begun or config.checkpoint is not None or config.supervised is not None
+        with versions_read() as files, building(keeps=may_continue):
             replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
@@ -143,6 +148,7 @@ class GraphAudit:
             self._shared = SharedValues(primaries, self._variables)
             self._protected_twice.begin(primaries)
             self._compare_with_earlier_ranks(self._adopt(primaries))
+            self._files.begin(boundary)
         self._has_begun = True
         self._began = self._looked_at = time.perf_counter()
         self._report()
@@ -172,6 +178,7 @@ class GraphAudit:
         self._looked_at, self._looked_at_boundary = now, epoch + 1
         with self._harmless():
             self._collect_news()
+            self._files.look()
         if epoch >= self._next_watched:
             self._next_watched = self._look_at_epoch(epoch)
         else:
@@ -194,6 +201,7 @@ class GraphAudit:
                     self._board.wait()
                     self._look_at_protected()
                 self._scan(one for one in self._tasks.values() if read_after_epochs(one.replica.task))
+                self._files.last_look()
         self.report()
 
     def report(self) -> None:
@@ -211,6 +219,9 @@ class GraphAudit:
         """Stop watching the tasks."""
         self._is_watching = False
         around_imports(None)
+        self._files.close()
+        for gap in self._files.findings():  # the job may be stopping, and there may be no further look
+            self._reporter.report(gap, may_raise=False)
         for carried in self._tasks.values():
             carried.stop_watching()
 
@@ -421,7 +432,7 @@ class GraphAudit:
             self._reporter.ask(finding, key)
 
     def _report(self) -> None:
-        gaps, self._unreported = self._unreported, {}
+        gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}
         for key, gap in gaps.items():
             self._reporter.report(gap, key)
             self.reasons = self._reporter.reasons

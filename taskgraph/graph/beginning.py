@@ -21,6 +21,7 @@ from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.shared_generators import SharedGenerators
 from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.ids import TaskId
+from taskgraph.outputs.emptied_files import building
 from taskgraph.snapshots.definition import Conclude, JobDefinition
 from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.state import own_device
@@ -72,7 +73,7 @@ def choose_checkpoints(
     def beginning_of_copy(task_id: TaskId) -> Mapping[str, int]:
         load_adapters()
         # The job builds the task again, and then reports an error with the task and the traceback.
-        with SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
+        with building(keeps=True), SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
             before.update(before or driver.digests())
             if isinstance(task := definition.build(task_id), Task):
                 framework = Framework(

@@ -18,6 +18,7 @@ import numpy as np
 
 from taskgraph.graph.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.graph.calls import followed
+from taskgraph.graph.disk_arrays import DiskArrays
 from taskgraph.graph.first_epoch import read_after_epochs
 from taskgraph.graph.task_digests import digests_of
 from taskgraph.ids import Epoch, TaskId
@@ -133,6 +134,7 @@ class CarriedValues:
         self._seen_loads: set[_Load] = set()
         self._written_before: dict[_Load, set[str]] = {}
         self._watch: AttributeWatch | None = None
+        self._on_disk = DiskArrays(self.digests.disk_arrays)
 
     def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
         """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
@@ -158,13 +160,17 @@ class CarriedValues:
         self._unchanged_at = {name: self._unchanged_at.get(name, self._boundary) for name in changed}
         self._boundary = boundary
         self._stale = {name: paths for name in {*changed, *self._differences} if (paths := self._lost_paths(name))}
-        if self._stale:
+        self._on_disk.watch(self.digests.with_disk_arrays)
+        if self._stale or self._on_disk.watched:
             for name in self._stale.keys() & read_after_epochs(self._task):
                 self._note_read(name, self._stale[name])
             self._seen_loads.clear()
-            self._watch = AttributeWatch(self._task, self._stale, self._on_access)
+            self._start_watching()
         if self._stale or self._unused:
             self._on_news(self._id, 0.0)
+
+    def _start_watching(self) -> None:
+        self._watch = AttributeWatch(self._task, {*self._stale, *self._on_disk.watched}, self._on_access)
 
     def stop_watching(self) -> None:
         """Leave the task and its class as they were."""
@@ -185,7 +191,8 @@ class CarriedValues:
             self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
             read = {name for name in read if self._lost_paths(name)}
             self._stale = {name: lost for name, old in self._stale.items() if (lost := old & self._lost_paths(name))}
-            self._watch = AttributeWatch(self._task, self._stale, self._on_access)
+            self._start_watching()
+        yield from self._on_disk.findings(self._id)
         for name in sorted(read - self._ignored):
             if name in certain:
                 gap = self._gap(name)
@@ -223,25 +230,33 @@ class CarriedValues:
         return {path for path in paths if not any(is_within(path, outer) for outer in exempt)}
 
     def _on_access(self, name: str, frame: FrameType | None) -> None:
-        if not self._stale.get(name):
+        if not self._is_watched(name):
             return
         if frame is None:
             self._stale[name] = set()
+            self._on_disk.watched.pop(name, None)
         elif (load := (name, frame.f_code, frame.f_lasti)) not in self._seen_loads:
             self._seen_loads.add(load)  # each epoch may use one part of an object, while another part stays watched
             if not is_our_module(frame.f_globals.get("__name__", "")):
                 began = time.thread_time()
                 self._on_load(name, frame)
                 self._on_news(self._id, time.thread_time() - began)
-        if not self._stale.get(name) and self._watch is not None:
+        elif self.replica.calls.is_open:  # the code repeats itself, so it has shown how it uses its arrays on disk
+            self._on_disk.watched.pop(name, None)
+        if not self._is_watched(name) and self._watch is not None:
             self._stale.pop(name, None)
             self._watch.drop(name)
+
+    def _is_watched(self, name: str) -> bool:
+        return bool(self._stale.get(name) or self._on_disk.watched.get(name))
 
     def _on_load(self, name: str, frame: FrameType) -> None:
         if (use := use_of(frame.f_code, frame.f_lasti, name)) is not None:
             for inner in followed(use, attributes_of_task(self._task).get(name), frame):
                 if self._stale.get(name):
                     self._on_use(name, inner, (name, frame.f_code, frame.f_lasti))
+                if name in self._on_disk.watched and self.replica.calls.is_open:  # only epochs are rolled back
+                    self._on_disk.on_use(name, inner)
                 if inner.is_doubtful:  # the call has not run yet, so checksums cannot tell what its later reads find
                     break
 

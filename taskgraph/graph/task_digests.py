@@ -22,6 +22,7 @@ from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.contents import VERSION, Cache, ContentReader, is_internal_to_library
 from taskgraph.state.digest import checksum
 from taskgraph.state.kinds import is_data, kind_of
+from taskgraph.state.mapped import is_on_disk
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.walk import Rules, walk
 from taskgraph.tasks.task import Task
@@ -44,6 +45,11 @@ class TaskDigests:
         those of another copy of the task.
     version, marks_internals
         See `ContentReader`.
+
+    Attributes
+    ----------
+    with_disk_arrays
+        The attributes in which `of_all` has met a writable array on disk. Checksums do not show its elements.
     """
 
     def __init__(
@@ -67,6 +73,8 @@ class TaskDigests:
         self._ends: list[int] = []
         """For each start, the highest end of the memory that starts there or below."""
         self._replicated = replicated
+        self.with_disk_arrays: set[str] = set()
+        self._meets_disk_array = False
         self.add_protected([*objects, *(one.value for one in replicated)])
 
     def add_protected(self, objects: Iterable[object]) -> None:
@@ -112,6 +120,11 @@ class TaskDigests:
         """Return the paths within an attribute that lead to files which are open for writing."""
         return {path for path, value, _ in self._parts(name) if is_output(value)}
 
+    def disk_arrays(self, name: str) -> dict[str, object]:
+        """Return the writable arrays on disk within an attribute that are neither protected nor scratch, by path."""
+        arrays = ((path, value) for path, value, _ in self._parts(name) if is_on_disk(value))
+        return {path: one for path, one in arrays if id(one) not in SCRATCH_OBJECTS and not self.is_protected(one)}
+
     def private_paths(self, name: str) -> list[str]:
         """Return the paths within an attribute that lead to private attributes of libraries' objects."""
         values = {path: value for path, value, _ in self._parts(name)}
@@ -124,7 +137,13 @@ class TaskDigests:
     def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
         cache = {} if cache is None else cache
-        return {name: self._of_value(value, cache) for name, value in attributes_of_task(self._task).items()}
+        digests = {}
+        for name, value in attributes_of_task(self._task).items():
+            self._meets_disk_array = False
+            digests[name] = self._of_value(value, cache)
+            if self._meets_disk_array:
+                self.with_disk_arrays.add(name)
+        return digests
 
     def of_unprotected(self, cache: Cache) -> dict[str, Digests]:
         """Return the checksums of each attribute that is not itself a protected object."""
@@ -171,6 +190,7 @@ class TaskDigests:
             return 0
         if is_output(value):
             return checksum(value.tell())
+        self._meets_disk_array = self._meets_disk_array or (not self._is_complete and is_on_disk(value))
         # A task is looked at itself, and a future could take any time.
         return 0 if isinstance(value, Task | Future) or self.is_protected(value) else None
 

@@ -1,4 +1,4 @@
-"""Install, at the import of taskgraph, the hooks that `taskgraph.steps` needs before a program first names it."""
+"""Install, at the import of taskgraph, the hooks that must see what a script does before its loop or its job."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from taskgraph.engine.host.early_failures import leave_failure
 from taskgraph.errors import Interrupted, UsageError
 from taskgraph.launch.lone_rank import is_misled
 from taskgraph.notices import say
+from taskgraph.outputs import emptied_files
 from taskgraph.outputs.run_twice import why_not_twice
 from taskgraph.outputs.start import ProgramStart
 from taskgraph.protocol.relaunch import HostFailure
@@ -50,7 +51,7 @@ def _note_early_failure() -> None:
 
 program_start = ProgramStart()
 program_start.listen()
-listeners.append(program_start.hear)
+listeners.extend([program_start.hear, emptied_files.hear])
 atexit.register(program_start.leave_at_exit)
 atexit.register(program_start.temporaries.remove_links)
 

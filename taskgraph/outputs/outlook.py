@@ -55,11 +55,29 @@ def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
             return Outlook.RESUMES
         if from_environment("resume", environ) == "never":
             return Outlook.STARTS
-        places = [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+        places = _places(text, environ)
         if not any(map(_has_entries, places)):
-            is_unknown = any(not place or "://" in place for place in places)  # it is computed, or far away
-            return Outlook.MAY_RESUME if is_unknown and uses_steps else Outlook.STARTS
+            return Outlook.MAY_RESUME if uses_steps and any(map(_is_unknown, places)) else Outlook.STARTS
         return _of_checkpoints(environ) if shows_loop() else Outlook.STARTS
+
+
+def may_continue_graph(environ: Mapping[str, str]) -> bool:
+    """Return whether the program that is calling may be the driver of a graph that is relaunched or resumed."""
+    attempt, text = SupervisedAttempt.of(from_environment("supervised", environ)), _importing_source()
+    if _USES_STEPS.search(text):
+        return False
+    is_relaunch = attempt is not None and attempt.number > 0
+    return is_relaunch or any(_is_unknown(place) or _has_entries(place) for place in _places(text, environ))
+
+
+def _places(text: str, environ: Mapping[str, str]) -> list[str]:
+    """Return where a program may keep its checkpoints, given its source."""
+    return [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+
+
+def _is_unknown(place: str) -> bool:
+    """Return whether a place is computed by the program, or far away."""
+    return not place or "://" in place
 
 
 def is_worker() -> bool:
@@ -68,7 +86,7 @@ def is_worker() -> bool:
 
 
 def _importing_source() -> str:
-    """Return the text of the program's modules that are waiting for the import of taskgraph."""
+    """Return the text of the program's modules that are waiting for this call."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     texts = []
     for name in {one.f_code.co_filename for one in frames if is_of_program(one.f_globals.get("__name__"))}:

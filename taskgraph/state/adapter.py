@@ -257,6 +257,8 @@ class Libraries:
         Return the `taskgraph.resume.position.Batching` of a loader, or None.
     faults
         Return what has failed, given an exception. None: the program, for all that the library knows.
+    on_disk
+        Return whether an object is a writable array in a file.
     uses_devices
         Return whether this process computes on devices, which ranks cannot share.
     select_device
@@ -281,6 +283,7 @@ class Libraries:
     shards: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     batchings: list[Callable[[Any], Any]] = field(default_factory=list)
     faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
+    on_disk: list[Callable[[Any], bool]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
     select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)
 

@@ -251,6 +251,7 @@ def register_arrays(
     shared_memory: Callable[[Iterable[Any]], SharedMemory] | None = None,
     uses_devices: Callable[[], bool] | None = None,
     fault: Callable[[BaseException], Cause | None] | None = None,
+    on_disk: Callable[[Any], bool] | None = None,
 ) -> None:
     """Declare properties that apply to all of a library's arrays.
 
@@ -262,7 +263,11 @@ def register_arrays(
         Returns whether this process computes on devices, which ranks cannot share.
     fault
         Returns the cause of an exception, or None if the library attributes it to the program.
+    on_disk
+        Returns whether any object is one of the library's arrays, or groups of them, whose items can be assigned and
+        lie in a file. A graph reports epochs that accumulate into such an array.
     """
+    libraries.on_disk += [on_disk] if on_disk else []
     libraries.shared_memory += [shared_memory] if shared_memory else []
     libraries.uses_devices += [uses_devices] if uses_devices else []
     libraries.faults += [fault] if fault else []

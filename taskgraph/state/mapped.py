@@ -1,13 +1,15 @@
-"""Tell which file an array maps, without reading any of its data."""
+"""Tell whether an array lies in a file, and in which, without reading any of its data."""
 
 from __future__ import annotations
 
 import mmap
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.state.adapter import libraries
 from taskgraph.state.origin import own_work
 from taskgraph.state.views import address_of, base_of
 
@@ -27,6 +29,15 @@ def mapped_file(array: NDArray[Any]) -> tuple[str, int] | None:
     is_mapped = isinstance(owner.obj if isinstance(owner, memoryview) else owner, mmap.mmap)
     # A library may have mapped the memory of a tensor without Python's help.
     return _file_at(address_of(array)) if is_mapped or array.nbytes > _LARGE else None
+
+
+def is_on_disk(value: object) -> bool:
+    """Return whether a value is a writable array whose elements lie in a file, or a library's group of such arrays."""
+    if isinstance(value, np.ndarray):
+        return value.flags.writeable and mapped_file(value) is not None
+    with suppress(Exception):  # a library may raise anything, as for a file that has been closed
+        return any(tells(value) for tells in libraries.on_disk)
+    return False
 
 
 def _file_at(address: int) -> tuple[str, int] | None:

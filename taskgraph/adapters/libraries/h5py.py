@@ -1,4 +1,6 @@
-"""h5py, for `taskgraph.steps`: a boundary flushes each open file, and a resume reopens it.
+"""h5py: under `taskgraph.steps` a boundary flushes each open file, and a resume reopens it.
+
+A graph is told which files are emptied or written, and which objects are arrays on disk.
 
 Tested with 3.16.
 """
@@ -7,10 +9,12 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Callable
 from contextlib import suppress
+from functools import wraps
 from typing import Any
 
-from taskgraph.adapters import OpenFile, declare, imported, instances_of, register_files
+from taskgraph.adapters import OpenFile, arrays, declare, imported, instances_of, note_open, register_files, replace_function
 
 
 def _is_open_file(cls: type) -> bool:
@@ -85,6 +89,22 @@ def _open_files() -> list[OpenFile]:
     return [OpenFile(path, one.flush, close=one.close, reopen=one.reopen) for path, one in on_disk.items()]
 
 
+def _is_on_disk(value: Any) -> bool:
+    return _is_open_file(type(value)) and bool(value) and value.file.mode != "r" and value.file.driver != "core"
+
+
+def _announcing(make_fid: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(make_fid)
+    def announced(name: Any, mode: str, *arguments: Any, **keywords: Any) -> Any:
+        note_open(name, {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC}.get(mode, os.O_RDWR))
+        return make_fid(name, mode, *arguments, **keywords)
+
+    return announced
+
+
+if imported("h5py._hl.files.make_fid") is not None:  # it is private, and only a warning depends on it
+    replace_function("h5py._hl.files.make_fid", _announcing)
+arrays.register_arrays(on_disk=_is_on_disk)
 declare(_is_open_file, handle=True)
 declare("h5py.AttributeManager", handle=True)
 register_files(_open_files)

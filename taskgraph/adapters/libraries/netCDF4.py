@@ -1,5 +1,7 @@
 """netCDF4, for `taskgraph.steps`: a boundary synchronizes each open data set, and a resume reopens it.
 
+A graph is told which objects are arrays on disk.
+
 Tested with 1.7.
 """
 
@@ -11,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from taskgraph.adapters import OpenFile, declare, imported, register_files, require
+from taskgraph.adapters import OpenFile, arrays, declare, imported, register_files, require
 
 _PARTS = "dimensions", "variables", "groups"
 
@@ -78,6 +80,12 @@ def _open_files() -> Iterator[OpenFile]:
             yield OpenFile(path, file.flush, close=file.close, reopen=file.reopen)
 
 
+def _is_on_disk(value: Any) -> bool:
+    group = value.group() if type(value) is imported("netCDF4.Variable") else value
+    return issubclass(type(group), imported("netCDF4.Dataset")) and group.isopen() and _is_writable(group.filepath())
+
+
+arrays.register_arrays(on_disk=_is_on_disk)
 for _name in ("Dataset", "Variable", "Dimension"):
     declare(f"netCDF4.{_name}", handle=True)
 register_files(_open_files)

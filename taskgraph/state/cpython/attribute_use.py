@@ -22,6 +22,7 @@ _FORM = ("shape", "dtype", "ndim", "size", "device")
 _PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
 """These hand out parts of an object, and do not read them."""
 _OVERWRITING_CALLS = ("copy_", "load_state_dict", "vector_to_parameters", "copyto")
+_UPDATES = ("+=", "-=", "*=", "/=", "//=", "**=", "@=", "^=", "<<=", ">>=")
 _VARIABLES = ("LOAD_FAST", "LOAD_FAST_CHECK", "LOAD_DEREF", "LOAD_GLOBAL")
 _BEFORE_CALL = ("PRECALL", "KW_NAMES", "LOAD_CONST", "EXTENDED_ARG")
 """These have the source of the whole call, in one version of Python or another."""
@@ -58,12 +59,15 @@ class AttributeUse(NamedTuple):
         True if the code may overwrite it, and does not show whether it does so before any read.
     call
         The call that gets that part, or None.
+    updates
+        True if that part is the target of an assignment such as ``+=``, which gives another result if it is repeated.
     """
 
     labels: tuple[str, ...] = ()
     overwrites: bool = False
     is_doubtful: bool = False
     call: Call | None = None
+    updates: bool = False
 
 
 @lru_cache(1024)
@@ -140,7 +144,9 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
         at = user
     following = instructions[_through_variable(instructions, at) + 1]
     call = _call_with(code, instructions, at) if is_exact else None
-    return AttributeUse(tuple(labels), overwrites=_is_out_argument(following, code), call=call)
+    is_target = instructions[at + 1].opname != "STORE_FAST"  # a variable may hold a copy
+    updates = is_target and user is not None and instructions[user].argrepr in _UPDATES
+    return AttributeUse(tuple(labels), overwrites=_is_out_argument(following, code), call=call, updates=updates)
 
 
 def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:
