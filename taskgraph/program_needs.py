@@ -38,6 +38,8 @@ class ProgramNeeds:
         number of tasks, and their times say nothing about the load.
     declines_replacement
         Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
+    repeats_its_end
+        Whether a job without a number of epochs ends again by itself if it resumes from its final state.
     """
 
     recovers_in_place: bool = True
@@ -51,6 +53,7 @@ class ProgramNeeds:
     redivides_state: bool = False
     has_task_per_rank: bool = False
     declines_replacement: bool = False
+    repeats_its_end: bool = False
 
 
 OF_GRAPHS = ProgramNeeds(may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False)

@@ -122,7 +122,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
     complete, damaged = in_order(manifests, found.finished, config.epochs), found.unfinished(found.damaged)
     extended = bool(complete) and is_extended(complete[0], config.epochs)
     if not complete and config.resume == "require":
-        complete = [one for one in in_order(manifests, frozenset())[:1] if _is_loop_that_goes_on(store, one)]
+        complete = [one for one in in_order(manifests, frozenset())[:1] if can_reopen(store, one, config)]
         extended = bool(complete)
     newest = complete[0].name.boundary if complete else -1
     incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
@@ -186,8 +186,13 @@ def _start_finished_job(store: CheckpointStore, config: Config) -> None:
     )
 
 
-def _is_loop_that_goes_on(store: CheckpointStore, manifest: Manifest) -> bool:
-    """Return True if a checkpoint is the final state of a loop program whose last loop may get more steps."""
+def can_reopen(store: CheckpointStore, manifest: Manifest, config: Config) -> bool:
+    """Return whether ``resume="require"`` takes the final state of a finished job, to return its results again.
+
+    A loop must be able to get more steps. A graph must have no epoch left, or it would run beyond its ``shutdown``.
+    """
+    if not config.needs.saves_process:
+        return manifest.final and (config.needs.repeats_its_end or config.epochs == manifest.name.boundary)
     summary = read_summary(store, manifest, 0) if manifest.final else None
     return summary is not None and summary.can_go_on
 

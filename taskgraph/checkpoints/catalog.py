@@ -78,7 +78,7 @@ class ResumePoint:
     def where(self, url: str | None) -> str:
         """Describe the location of `newest` for the user."""
         shown = without_login(str(url))
-        return f"{shown}, the final state of a shorter run" if self.is_extended else shown
+        return f"{shown}, the final state of a finished run" if self.is_extended else shown
 
 
 class CheckpointCatalog:

@@ -18,8 +18,9 @@ from taskgraph.checkpoints.place import locate
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.resume.finished import FinishedRun, Origin
-from taskgraph.resume.provenance import describe_command, digest_of_file
+from taskgraph.resume.provenance import describe_command
 from taskgraph.system.driver_source import arguments_of, shows_steps, source_of
+from taskgraph.system.file_digests import digest_of_file
 
 log = logging.getLogger(__name__)
 

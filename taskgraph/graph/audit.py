@@ -84,10 +84,18 @@ class GraphAudit:
     ----------
     variables
         The global variables of the program.
+    program
+        The digests of the program's files, which become part of the beginning of task 0.
     """
 
-    def __init__(self, variables: Mapping[str, object], definition: JobDefinition, board: Board | None) -> None:
-        self._definition = definition
+    def __init__(
+        self,
+        variables: Mapping[str, object],
+        definition: JobDefinition,
+        board: Board | None,
+        program: Mapping[str, int],
+    ) -> None:
+        self._definition, self._program = definition, program
         self._variables = variables
         self._generators: SharedGenerators | None = None
         self._shared = SharedValues((), variables)
@@ -233,7 +241,8 @@ class GraphAudit:
         load_adapters()
         # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
-            replica.began = beginning_of(self._definition, replica.framework, replica.task, files, cache)
+            replica.began = began = beginning_of(self._definition, replica.framework, replica.task, files, cache)
+            began.update(self._program if replica.id == 0 else {})
         if self._inits is not None:
             self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
 

@@ -8,7 +8,6 @@ rank, so the ranks post the files that their calls write, and a rank with suspec
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable
 
 from taskgraph.ids import Epoch
@@ -17,6 +16,7 @@ from taskgraph.protocol.paths import listed
 from taskgraph.snapshots.definition import Board
 from taskgraph.state.audit import MOST_FILES
 from taskgraph.state.gaps import Gap
+from taskgraph.system.file_digests import shown
 
 _SUBJECT = "files"
 
@@ -80,11 +80,11 @@ class CommittedFiles:
             "missing what on_commit had written: init or the driver has emptied the file, and both run again after a "
             "failure and on a resume"
         )
-        kept = [_short(place) for place in lost.values() if place is not None]
+        kept = [shown(place) for place in lost.values() if place is not None]
         remedy = "Create the file in a call of on_commit in epoch 0, or only if it does not exist"
         if kept:
             remedy = f"The old content is in {listed(kept)}. {remedy}"
-        return [Gap(listed(map(_short, lost)), why, remedy)]
+        return [Gap(listed(map(shown, lost)), why, remedy)]
 
     def _on_commit(self, path: str, replaces: bool) -> None:
         if path in self._own or len(self._own) < MOST_FILES:
@@ -116,7 +116,3 @@ class CommittedFiles:
     def _convict(self, path: str) -> None:
         if (old := self._suspects.pop(path)).is_lost():
             self._lost[path] = old.rescue()
-
-
-def _short(path: str) -> str:
-    return path.removeprefix(os.path.join(os.getcwd(), ""))

@@ -1,4 +1,4 @@
-"""Find the arrays on disk that a task accumulates into. A failure does not roll them back, so repeated epochs add twice.
+"""Find the arrays on disk that a task accumulates into. They are not rolled back, so repeated epochs add twice.
 
 Unlike memory, a file outlives its process. An epoch may therefore overwrite its part, or read what earlier epochs have
 written elsewhere in it. The first use after a boundary decides: it must not be an update such as ``+=``, or a read of
@@ -21,7 +21,7 @@ from taskgraph.state.gaps import Gap
 
 _SAMPLE = 4096
 _MOST_SAMPLES = 8
-"""How often the elements of one array are read. The budget of the checks counts CPU time, and not the wait for a disk."""
+"""How often one array is read. The budget of the checks counts CPU time, and not the wait for a disk."""
 _FLUSHES = ".flush", ".sync"
 
 
@@ -76,7 +76,7 @@ class DiskArrays:
         """Return each attribute that has been accumulated into since the last call."""
         found, self._accumulated = self._accumulated, {}
         self._reported.update(found)
-        why = "on disk, and epochs read and then change its elements: after a failure, repeated epochs change them twice"
+        why = "an array on disk that epochs accumulate into: after a failure, repeated epochs would count twice"
         remedy = (
             "Accumulate into a protected array, and write that to the file in exit or with ctx.on_commit. If the "
             "result does not depend on what it holds, pass it to tg.scratch"

@@ -29,6 +29,7 @@ from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.rank.base_job import BaseJob
+from taskgraph.resume.program_files import as_beginning, program_files
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
@@ -269,6 +270,8 @@ class GraphDefinition(JobDefinition):
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
         self.user_tasks = self
+        # Now, because any rank may have to build task 0 later, when the files have been edited.
+        self._files = {} if config.checkpoint is None else as_beginning(program_files(with_inputs=True))
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
@@ -291,7 +294,7 @@ class GraphDefinition(JobDefinition):
         self._board = ranks.board
 
     def audit(self) -> Audit:
-        return GraphAudit(self._variables, self, self._board)
+        return GraphAudit(self._variables, self, self._board, self._files)
 
     def recorder(self) -> ReplayRecorder:
         from taskgraph.graph.replay.recorder import TaskRecorder  # few jobs need it

@@ -21,6 +21,7 @@ from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
+from taskgraph.rank.after_job import advise_on_failure
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.log_file import reserve_log
 from taskgraph.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
@@ -159,6 +160,7 @@ class BaseJob:
             In a job with a single process, any exception of user code, unchanged.
         """
         self._before_start()
+        advise_on_failure(None)
         program = self.program()
         number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
         if number is not None:
@@ -180,6 +182,7 @@ class BaseJob:
                 status = run_rank(program, reporter)
         if not status and number is not None:
             number.finish()
+            advise_on_failure(number.config)
         return status
 
     def _before_start(self) -> None:

@@ -40,6 +40,7 @@ from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Host, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.paths import differing
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.protocol.strides import stride_length
 from taskgraph.rank.account import open_ledger
@@ -72,6 +73,7 @@ from taskgraph.rank.sweeper.of_ranks import SWEEPERS
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.rank.triage import Triage
 from taskgraph.rank.warning_claims import WarningClaims
+from taskgraph.resume.program_files import list_changes, program_files
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.system.host_directory import HostDir
@@ -160,6 +162,7 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
 
             if attempt is not None and site.rank == site.machines.index(site.home):
                 attempt.defined(definition.identity())
+                _note_program(attempt, definition.config)
             threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
             definition.agree(communicator)
             launch_id = SWEEPERS.agree(communicator, definition.config, site)
@@ -200,6 +203,14 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             return exit_without_mpi(1)
         finally:
             observer.close()
+
+
+def _note_program(attempt: SupervisedAttempt, config: Config) -> None:
+    """Tell the supervisor which files this attempt runs, and the user which of them the previous one ran otherwise."""
+    # The setup code of a loop may read the job's own output, and a restore compares the values that it computes.
+    now = {one.path: one.digest for one in program_files(with_inputs=not config.needs.saves_process)}
+    list_changes(differing(attempt.last_files(), now, only_common=True), "its previous launch")
+    attempt.runs_files(now)
 
 
 def _refusal_of_transport() -> Ending | None:

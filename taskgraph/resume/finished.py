@@ -22,9 +22,9 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
 from taskgraph.protocol.paths import differing, listed
-from taskgraph.resume.provenance import digest_of_file, is_same_content
 from taskgraph.resume.surroundings import environment_of
 from taskgraph.system.driver_source import arguments_of
+from taskgraph.system.file_digests import digest_of_file, is_same_content
 from taskgraph.system.invocation import command_directory, moves_since, with_moves
 
 Origin = Mapping[str, Any]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-import stat
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -23,12 +22,14 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.summary import Summary
+from taskgraph.resume.program_files import list_changes, source_files
 from taskgraph.resume.surroundings import environment_of, upgrades, versions
 from taskgraph.snapshots.definition import Conclude
 from taskgraph.state.audit import files_overwritten, files_read
 from taskgraph.state.cpython.flow import code_within
-from taskgraph.state.origin import is_of_program, own_work
+from taskgraph.state.origin import own_work
 from taskgraph.system.driver_source import arguments_of
+from taskgraph.system.file_digests import digest_of_file, is_same_content
 from taskgraph.system.invocation import (
     command_directory,
     inherited_environment,
@@ -38,8 +39,6 @@ from taskgraph.system.invocation import (
 )
 from taskgraph.system.supervised import SupervisedAttempt
 
-MOST_HASHED = 64 << 20
-"""Of a larger file, size and time stand for the content."""
 MOST_FILES = 1000
 """Only so many input files are compared."""
 MOST_LISTING = 3
@@ -95,6 +94,7 @@ class _Finding(NamedTuple):
     inputs: list[str]
     files: list[str]
     environment: Sequence[str] = ()
+    sources: Sequence[str] = ()
 
 
 class Provenance:
@@ -170,6 +170,7 @@ class Provenance:
         """Return the edit, and when those tasks were saved that may come to any rank later."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = _edit_of(found, self._config) if found else self._edit
+        list_changes([*(path for one in found for path in one.sources), *edit.files], "its checkpoint")
         return edit, _times_of(found) if self._config.needs.recovers_in_place else {}
 
     def _find(self, task: TaskId, summary: Summary) -> _Finding:
@@ -183,10 +184,9 @@ class Provenance:
             return _Finding(task, short, False, [], [])
         modules = self._source()
         moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
-        has_other_source = origin["code"] != self._code or any(
-            self._digest(modules.get(name, with_moves(path, moves))) != digest
-            for name, (path, digest) in origin["source"].items()
-        )
+        saved = {modules.get(name, with_moves(path, moves)): one for name, (path, one) in origin["source"].items()}
+        sources = [path for path, digest in saved.items() if self._digest(path) != digest]
+        has_other_source = origin["code"] != self._code or bool(sources)
         place, *words = [with_moves(word, moves) for word in origin["command"]]
         place_now, *words_now = self._command
         is_elsewhere = place not in (place_now, os.getcwd())  # earlier releases have noted the second
@@ -205,17 +205,15 @@ class Provenance:
         now = environment_of(modules.values(), origin["run"])
         then = origin.get("environment", now)
         environment = sorted(differing(then, now))
-        return _Finding(task, short, has_other_source, inputs, files, environment)
+        return _Finding(task, short, has_other_source, inputs, files, environment, sources)
 
     def _source(self) -> dict[str, str]:
         """Return the files of the program's modules, by their names."""
         if len(sys.modules) != self._num_modules:
             self._num_modules = len(sys.modules)
-            for name in [name for name in list(sys.modules) if name not in self._modules and is_of_program(name)]:
-                path = getattr(sys.modules.get(name), "__file__", None)
-                if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
-                    self._modules[name] = os.path.abspath(path)
-                    self._digest(self._modules[name])
+            for name, path in source_files([name for name in list(sys.modules) if name not in self._modules]):
+                self._modules[name] = path
+                self._digest(path)
         return self._modules
 
     def _files(self, paths: Iterable[str]) -> dict[str, str]:
@@ -290,29 +288,6 @@ def describe_command(
         "environment": environment_of(source, salt, environ),
     }
     return {"launch": launch, "temporary": temporary_directories(environ)}
-
-
-def is_same_content(digest: str, other: str, *, is_copy: bool) -> bool:
-    """Compare two results of `digest_of_file`. The copy of a large file has another time, so its size decides."""
-    if is_copy:
-        return digest.partition(" at ")[0] == other.partition(" at ")[0]
-    return digest == other
-
-
-def digest_of_file(path: str) -> str:
-    """Return a digest of a file, or an empty text if it is no ordinary file."""
-    if path.startswith(("/proc/", "/sys/", "/dev/")) and not path.startswith("/dev/shm/"):
-        return ""
-    try:
-        status = os.stat(path)
-        if not stat.S_ISREG(status.st_mode):
-            return ""
-        if status.st_size > MOST_HASHED:
-            return f"{status.st_size} bytes at {status.st_mtime_ns}"
-        with open(path, "rb") as file:
-            return xxhash.xxh3_128_hexdigest(file.read())
-    except OSError:
-        return ""
 
 
 def _digest_of_code(code: types.CodeType) -> str:

@@ -75,8 +75,8 @@ class GapReporter:
         The error that a gap has caused. The program may have caught it.
     """
 
-    def __init__(self, *, is_strict: bool, warn: Callable[[str, object], None] = partial(warn_anyway, log)) -> None:
-        self.is_strict, self._warn = is_strict, warn
+    def __init__(self, *, is_strict: bool, warn: Callable[[str, object], None] | None = None) -> None:
+        self.is_strict, self._warn = is_strict, warn or partial(warn_anyway, log)
         self.gaps: dict[object, Gap | str] = {}
         self.refusal: UsageError | None = None
         self._asked: set[object] = set()

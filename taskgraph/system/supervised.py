@@ -16,7 +16,7 @@ import itertools
 import json
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
@@ -130,6 +130,14 @@ class SupervisedAttempt:
     def defined(self, identity: Iterable[tuple[str, str]]) -> None:
         """Record which job the program has defined."""
         self._write("defined", json.dumps(dict(identity)))
+
+    def runs_files(self, digests: Mapping[str, str]) -> None:
+        """Record the digests of the program's files, by path."""
+        self._write("sources", json.dumps(digests))
+
+    def last_files(self) -> dict[str, str]:
+        """Return what `runs_files` has recorded last. Only the machine of the supervisor knows it."""
+        return dict(json.loads(next(iter(self._notes("sources")), "{}")))
 
     def resumed(self, boundary: Epoch, why: str) -> None:
         """Record at which boundary this attempt resumed, and why there."""

@@ -23,8 +23,8 @@ from taskgraph.protocol.paths import listed, outermost
 from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeVerdict
 from taskgraph.record.words import counted
 from taskgraph.resume import facts
-from taskgraph.resume.provenance import digest_of_file
 from taskgraph.system.driver_source import arguments_of, shows_steps, source_of
+from taskgraph.system.file_digests import digest_of_file
 from taskgraph.testing.as_found import files_as_found
 from taskgraph.testing.check import Check, CheckRecord, Findings
 

@@ -139,7 +139,8 @@ class TrainerDefinition(GraphDefinition):
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         """Return a new task with its protected state."""
         replica = super().replica_of(task, framework)
-        replica.began, replica.read_checkpoint = self._began, self._resumer.restore
+        replica.began = self._began | self._files if replica.id == 0 else self._began
+        replica.read_checkpoint = self._resumer.restore
         return replica
 
     def locate(self, boundary: Epoch) -> str:

@@ -222,7 +222,7 @@ def test_a_job_that_has_finished_goes_on_where_it_is_to_have_more_epochs(url, ri
     assert re.search(r"goes on at epoch 10, from checkpoint 10\.\w+\.0 at \S+, the final state", capfd.readouterr().err)
     assert right == RESULTS
     with pytest.raises(tg.UsageError, match="has no complete checkpoint of an unfinished job"):
-        job(url, resume="require").start()
+        job(url, epochs=10, resume="require").start()
     for options in ({}, {"epochs": 10}, {"epochs": EPOCHS + 1, "inputs": 3}):
         assert job(url, **options).start() == 0
         assert "goes on" not in capfd.readouterr().err

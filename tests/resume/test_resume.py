@@ -171,7 +171,7 @@ def test_a_finished_loop_goes_on_with_more_steps_only_if_that_is_required(run, c
     capfd.readouterr()
     found = run(deck=DECK.replace("6", "9"), resume="require")
     assert_went_on(found, 9)
-    assert "the final state of a shorter run" in capfd.readouterr().err
+    assert "the final state of a finished run" in capfd.readouterr().err
     assert tg.load_checkpoint("saved").step == 9
     assert_went_on(run())
     assert "goes on" not in capfd.readouterr().err

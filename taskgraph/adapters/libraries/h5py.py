@@ -14,7 +14,16 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from taskgraph.adapters import OpenFile, arrays, declare, imported, instances_of, note_open, register_files, replace_function
+from taskgraph.adapters import (
+    OpenFile,
+    arrays,
+    declare,
+    imported,
+    instances_of,
+    note_open,
+    register_files,
+    replace_function,
+)
 
 
 def _is_open_file(cls: type) -> bool:

@@ -15,8 +15,10 @@ from taskgraph.launch.supervisor import requests
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import Running
 from taskgraph.protocol import etcd_keys
+from taskgraph.protocol.paths import listed
 from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.strength import Plan, changes, gain_s, load_of
+from taskgraph.system.file_digests import digest_of_file, shown
 from taskgraph.system.launcher import has_lost_rank
 from taskgraph.system.memory import available_memory
 
@@ -77,7 +79,7 @@ class Replacement:
             self._say(f"the new ranks defined a different job: {differing}. The job continues on its old ranks")
             self.cancel()
             self._try_at = math.inf
-        elif self.plan is not None:
+        elif self.plan is not None and not self._refuses_edits():
             self.is_requested = requests.send(self._running.attempt, etcd_keys.ask_for(etcd_keys.JobRequest.PAUSE))
 
     def cancel(self) -> None:
@@ -101,6 +103,8 @@ class Replacement:
             not self._takes_all or plan.capacity <= min(pulse.ranks, running.plan.capacity) or _ends_in(pulse, launch_s)
         ):
             return
+        if self._refuses_edits():
+            return
         self.plan = plan
         self._say("; ".join(filter(None, [changes(running.plan, plan), starts])))
         job = running.attempt.latest_job()
@@ -111,6 +115,15 @@ class Replacement:
             self.successor = Running(
                 attempt, plan, self._launch.command(plan, is_again=True), self._launch.environ_of_ranks
             )
+
+    def _refuses_edits(self) -> bool:
+        """Keep the old ranks for good if new ones would run another program, as after an edit for the next case."""
+        files = self._running.attempt.latest_job().last_files()
+        if edited := [shown(path) for path, digest in files.items() if digest_of_file(path) != digest]:
+            self._say(f"new ranks would use edited files: {listed(edited)}. The job continues on its old ranks")
+            self.cancel()
+            self._try_at = math.inf
+        return bool(edited)
 
     def _offered(self, pulse: Pulse) -> Plan | None:
         """Return the best plan for the hosts that have last answered. A thread asks them, since some may be silent."""

@@ -1,0 +1,82 @@
+"""The files that a run's results depend on: the source of the program, and what its driver has read."""
+
+from __future__ import annotations
+
+import os
+import sys
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from taskgraph.checkpoints.beginning import FILE
+from taskgraph.notices import say
+from taskgraph.protocol.paths import listed
+from taskgraph.state.audit import files_overwritten, files_read
+from taskgraph.state.origin import is_of_program, own_work
+from taskgraph.system.file_digests import MOST_HASHED, digest_of_file, shown
+
+_MOST_BYTES = 4 * MOST_HASHED
+"""Input files beyond this many bytes are left out. A driver may open many large files, and read little of each."""
+
+_of_sources: dict[str, str] = {}
+"""The first digest of each source file. A later edit does not change the code that this process runs."""
+
+
+class ProgramFile(NamedTuple):
+    """A file, and its digest. `role` identifies it in another run, even if the program has moved."""
+
+    role: str
+    path: str
+    digest: str
+
+
+def source_files(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the absolute path of each module that belongs to the program."""
+    for name in filter(is_of_program, modules):
+        path = getattr(sys.modules.get(name), "__file__", None)
+        if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
+            yield name, os.path.abspath(path)
+
+
+def program_files(*, with_inputs: bool) -> list[ProgramFile]:
+    """Return the source files that have been imported, and perhaps the files that have been read but not written."""
+    with own_work():
+        found = _sources(list(sys.modules))
+        others, room = {*files_overwritten(), *(one.path for one in found)}, _MOST_BYTES
+        for path in files_read() if with_inputs else ():
+            with suppress(OSError):
+                cost = size if (size := os.path.getsize(path)) <= MOST_HASHED else 0
+                if path not in others and cost <= room:
+                    room -= cost
+                    found.append(ProgramFile(f"{path}, which the driver reads", path, digest_of_file(path)))
+    return [one for one in found if one.digest]
+
+
+def _sources(modules: Iterable[str]) -> list[ProgramFile]:
+    found = []
+    for name, path in source_files(modules):
+        if path not in _of_sources:
+            _of_sources[path] = digest_of_file(path)
+        found.append(ProgramFile(f"of the module {name}", path, _of_sources[path]))
+    return found
+
+
+def as_beginning(files: Iterable[ProgramFile]) -> dict[str, int]:
+    """Return the entries for some files in the `TaskBeginning` of task 0, which checkpoints store."""
+    return {FILE + one.role: zlib.crc32(one.digest.encode()) for one in files}
+
+
+def changed_since(began: Mapping[str, int], files: Iterable[ProgramFile]) -> list[str]:
+    """Return the paths of those files that had other contents when a checkpoint's task 0 began."""
+    return [one.path for one in files for key, own in as_beginning([one]).items() if began.get(key, own) != own]
+
+
+def list_changes(paths: Iterable[str], since: str) -> None:
+    """Say which files have changed, if any."""
+    if names := [shown(path) for path in dict.fromkeys(paths)]:
+        say(f"the job continues with files that have changed since {since}: {listed(names)}")
+
+
+with own_work():  # now, because a driver may take minutes to reach its job, and the user may edit it meanwhile
+    _sources(["__main__"])
