@@ -85,7 +85,7 @@ class GraphAudit:
     variables
         The global variables of the program.
     program
-        The digests of the program's files, which become part of the beginning of task 0.
+        The versions of the program's files, which become part of the beginning of task 0.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class GraphAudit:
         self._definition, self._program = definition, program
         self._variables = variables
         self._generators: SharedGenerators | None = None
-        self._shared = SharedValues((), variables)
+        self._shared = SharedValues((), variables, only_names=True)
         self._board, self._driver = board, DriverVariables(variables, definition.build)
         self._inits = None if board is None else InitComparison(board)
         self._protected_twice = ProtectedTwice(self._driver, board)
@@ -153,7 +153,7 @@ class GraphAudit:
         with self._harmless():
             self._generators = self._shared_generators()
             around_imports(self._generators.overlooked)  # a module may draw while it is imported
-            self._shared = SharedValues(primaries, self._variables)
+            self._shared = SharedValues(primaries, self._variables, only_names=self._has_begun)
             self._protected_twice.begin(primaries)
             self._compare_with_earlier_ranks(self._adopt(primaries))
             self._files.begin(boundary)
@@ -241,8 +241,8 @@ class GraphAudit:
         load_adapters()
         # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
-            replica.began = began = beginning_of(self._definition, replica.framework, replica.task, files, cache)
-            began.update(self._program if replica.id == 0 else {})
+            versions = {**files, **self._program} if replica.id == 0 else files
+            replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache)
         if self._inits is not None:
             self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
 
@@ -403,6 +403,7 @@ class GraphAudit:
         self._cost_s += time.perf_counter() - began
         if self._is_watching:
             return epoch + 1
+        self._shared.widen()  # from here on, the cost of a look decides when the next one is due
         cost_s, self._cost_s = self._cost_s, 0.0
         return self._boundary + next_look(epochs, began - self._began, cost_s) - 1
 

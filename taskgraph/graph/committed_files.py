@@ -11,12 +11,12 @@ import json
 from collections.abc import Iterable
 
 from taskgraph.ids import Epoch
-from taskgraph.outputs.emptied_files import OldContent, take_emptied, version_of, watch_commits
+from taskgraph.outputs.emptied_files import OldContent, take_emptied, watch_commits
 from taskgraph.protocol.paths import listed
 from taskgraph.snapshots.definition import Board
 from taskgraph.state.audit import MOST_FILES
 from taskgraph.state.gaps import Gap
-from taskgraph.system.file_digests import shown
+from taskgraph.system.file_digests import digest_of_file, shown
 
 _SUBJECT = "files"
 
@@ -42,7 +42,7 @@ class CommittedFiles:
             return
         for path, old in emptied.items():
             if path not in self._suspects and old.is_lost():
-                self._suspects[path], old.left = old, version_of(path)
+                self._suspects[path], old.left = old, digest_of_file(path)
         self._looks = 0
         if self._suspects and self._board is not None:
             self._take_notes(self._board.before_relaunch(_SUBJECT))
@@ -60,7 +60,7 @@ class CommittedFiles:
         self._post()
         self._ask(waits=True)
         for path, old in list(self._suspects.items()):
-            if (path in self._own or path in self._of_others) and version_of(path) == old.left:
+            if (path in self._own or path in self._of_others) and digest_of_file(path) == old.left:
                 self._convict(path)
         self._suspects.clear()
 

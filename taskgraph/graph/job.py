@@ -29,7 +29,7 @@ from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.resume.program_files import as_beginning, program_files
+from taskgraph.resume.program_files import program_files, versions_of
 from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
@@ -271,7 +271,7 @@ class GraphDefinition(JobDefinition):
         self._board: Board | None = None
         self.user_tasks = self
         # Now, because any rank may have to build task 0 later, when the files have been edited.
-        self._files = {} if config.checkpoint is None else as_beginning(program_files(with_inputs=True))
+        self._files = {} if config.checkpoint is None else versions_of(program_files(with_inputs=True))
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""

@@ -33,16 +33,23 @@ class SharedValues:
     ----------
     variables
         The global variables of the driver. `SharedGenerators` watches the generators among them.
+    only_names
+        Whether to follow only bare names until `widen` is called. That keeps a recovery short.
     """
 
-    def __init__(self, primaries: Sequence[Replica], variables: Mapping[str, object]) -> None:
-        self._primaries, self._of_driver = primaries, variables
+    def __init__(self, primaries: Sequence[Replica], variables: Mapping[str, object], *, only_names: bool) -> None:
+        self._primaries, self._of_driver, self._only_names = primaries, variables, only_names
         self._variables: dict[str, tuple[Mapping[str, Any], str]] = {}
         self._classes: dict[str, type] = {}
         self._certain: set[str] = set()
         self._values = SimpleNamespace()
         self._digests: TaskDigests | None = None
         self._before: dict[str, Digests] = {}
+
+    def widen(self) -> None:
+        """Follow all ways from the next `before_epoch` on."""
+        if self._only_names:
+            self._only_names, self._digests = False, None
 
     def before_epoch(self) -> None:
         """Take note of the values."""
@@ -76,9 +83,12 @@ class SharedValues:
     def _search(self) -> None:
         tasks = {type(replica.task): replica.task for replica in self._primaries}
         home = next(iter(tasks)).__module__ if tasks else "__main__"
-        named, reached, saved = Globals(home, _BY_NAME), Globals(home, ~Way(0)), Globals(home, ~_BY_NAME)
+        reached = named = Globals(home, _BY_NAME)
         named.add(*tasks)
-        reached.add(*tasks, *(value for task in tasks.values() for value in attributes_of_task(task).values()))
+        if not self._only_names:
+            reached = Globals(home, ~Way(0))
+            reached.add(*tasks, *(value for task in tasks.values() for value in attributes_of_task(task).values()))
+        saved = Globals(home, ~_BY_NAME)
         # The task protects by its own functions what these use.
         savers = (f for replica in self._primaries for one in replica.saved for f in (one.save, one.load))
         saved.add(*{getattr(function, "__code__", None): function for function in savers}.values())

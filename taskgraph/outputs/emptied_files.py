@@ -41,12 +41,12 @@ class OldContent:
     Attributes
     ----------
     left
-        The `version_of` the file after the code that has emptied it.
+        The digest of the file after the code that has emptied it.
     """
 
     def __init__(self, path: str, size: int, spool: _Spool | None) -> None:
         self.path, self._size = path, size
-        self.left: tuple[int, int] | None = None
+        self.left = ""
         self._spool, self._offset = spool, None if spool is None else spool.add(path, size)
 
     def is_lost(self) -> bool:
@@ -138,14 +138,6 @@ def watch_commits(on_commit: OnCommit | None) -> None:
     _own.on_commit = on_commit
 
 
-def version_of(path: str) -> tuple[int, int] | None:
-    """Return the size and the time of an ordinary file, or None if there is none."""
-    with own_work(), suppress(OSError, ValueError):
-        if stat.S_ISREG((status := os.stat(path)).st_mode):
-            return status.st_size, status.st_mtime_ns
-    return None
-
-
 def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
     """Announce that compiled code is about to open a file, which Python's audit events do not show.
 
@@ -189,14 +181,21 @@ def _note_emptied(path: str) -> None:
     # Code that has read the file first is rewriting it on purpose, for example without the rows of repeated epochs.
     if path in _own.emptied or path in _own.read or len(_own.emptied) >= MOST_FILES or frame_of_program() is None:
         return
-    if (version := version_of(path)) is not None and version[0]:
-        with own_work():
+    with own_work():
+        if size := _size_of(path):
             if _own.keeps is None:
                 _own.keeps = may_continue_graph(os.environ)
             if _own.keeps and _own.spool is None:
                 with suppress(OSError):
                     _own.spool = _Spool()
-            _own.emptied[path] = OldContent(path, version[0], _own.spool if _own.keeps else None)
+            _own.emptied[path] = OldContent(path, size, _own.spool if _own.keeps else None)
+
+
+def _size_of(path: str) -> int:
+    """Return the size of an ordinary file, or 0 if there is none."""
+    with suppress(OSError, ValueError):
+        return status.st_size if stat.S_ISREG((status := os.stat(path)).st_mode) else 0
+    return 0
 
 
 def _absolute(path: str | bytes | os.PathLike[str]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -62,14 +62,15 @@ def _sources(modules: Iterable[str]) -> list[ProgramFile]:
     return found
 
 
-def as_beginning(files: Iterable[ProgramFile]) -> dict[str, int]:
-    """Return the entries for some files in the `TaskBeginning` of task 0, which checkpoints store."""
-    return {FILE + one.role: zlib.crc32(one.digest.encode()) for one in files}
+def versions_of(files: Iterable[ProgramFile]) -> dict[str, int]:
+    """Return a number for each file, by its role. Checkpoints store them with the files that task 0 began with."""
+    return {one.role: zlib.crc32(one.digest.encode()) for one in files}
 
 
-def changed_since(began: Mapping[str, int], files: Iterable[ProgramFile]) -> list[str]:
+def changed_since(began: Mapping[str, int], files: Sequence[ProgramFile]) -> list[str]:
     """Return the paths of those files that had other contents when a checkpoint's task 0 began."""
-    return [one.path for one in files for key, own in as_beginning([one]).items() if began.get(key, own) != own]
+    now = versions_of(files)
+    return [one.path for one in files if began.get(FILE + one.role, now[one.role]) != now[one.role]]
 
 
 def list_changes(paths: Iterable[str], since: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import enum
 import functools
+import inspect
 import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -179,6 +180,9 @@ class Globals:
                 if is_at_module_level(value):
                     self._add_value(value)
                 self.add_code(value.__code__, value.__globals__)
+                inner = inspect.unwrap(value, stop=lambda one: not is_of_library(one))  # no walk enters such a wrapper
+                if isinstance(inner, types.FunctionType) and is_of_program(inner.__module__):
+                    self.add_code(inner.__code__, inner.__globals__)
         for cls in classes:
             self._add_value(cls)
         self._finish()
@@ -288,7 +292,8 @@ class Globals:
 
     def _within(self, root: object) -> Iterator[object]:
         """Yield a value, or the items within containers, depth first. None stands for what needs no further look."""
-        todo, end = [iter([root])], object()
+        todo: list[Iterator[Any]] = [iter([root])]
+        end: Any = object()
         while todo:
             if (value := next(todo[-1], end)) is end:
                 todo.pop()
@@ -299,7 +304,7 @@ class Globals:
                 # A dictionary with an adapter may be a registry that imports when it is read.
                 is_dict = isinstance(value, dict) and not adapter_of(type(value)).is_given
                 if is_container := Way.OBJECTS in self._ways and (is_dict or isinstance(value, list | tuple)):
-                    todo.append(iter(value.values() if is_dict else value))  # type: ignore[attr-defined,call-overload]
+                    todo.append(iter(value.values() if is_dict else value))
                 yield None if is_container else value
 
     def _follows(self, cls: type) -> bool:

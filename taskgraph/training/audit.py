@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from numbers import Number
@@ -179,7 +179,7 @@ class TrainerAudit:
             why = "used by loss or data, so a repeated step gives a different result"
             self.add_finding("a random number generator without a seed", why, _DRAW_GLOBALLY)
         elif changes and not self.reasons:
-            self._test(changes, trial)
+            self._test(changes, trial, {change.place for change in own})
         self._look_at_updates()
         self._look_at_sampler()
 
@@ -208,8 +208,12 @@ class TrainerAudit:
             self._ask(change.path, "loss or data")
 
     def _test(
-        self, changes: Sequence[ChangedValue], trial: Callable[[Sequence[ChangedValue]], tuple[Any, dict[Any, Any]]]
+        self,
+        changes: Sequence[ChangedValue],
+        trial: Callable[[Sequence[ChangedValue]], tuple[Any, dict[Any, Any]]],
+        own: Container[object],
     ) -> None:
+        """Find out which changes matter. `own` has the places of those that the audited micro-batch has made."""
         (result, left), (fresh_result, fresh_left) = trial([]), trial(changes)
         if None in (result, fresh_result):  # the program has refused the experiment
             self._ask(listed(change.path for change in changes), "loss or data")
@@ -229,6 +233,8 @@ class TrainerAudit:
                     self.add_finding(change.path, why, _MAKE_A_BUFFER)
                 elif isinstance(left[change.place], int):
                     self._ask(change.path, "loss or data")
+            elif type(change.before) is int and change.place in own and change.place not in fresh_left:
+                self._ask(change.path, "loss or data")  # a cache has answered the trials, so they prove nothing
 
     def trial(
         self, data: Any, indices: Indices, number: int, undone: Sequence[ChangedValue]

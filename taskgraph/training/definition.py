@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from taskgraph.checkpoints.beginning import POSITION
+from taskgraph.checkpoints.beginning import FILE, POSITION
 from taskgraph.checkpoints.candidates import difference
 from taskgraph.checkpoints.same_name import JobNumber, identity_of
 from taskgraph.engine.site import conclude
@@ -139,7 +139,8 @@ class TrainerDefinition(GraphDefinition):
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         """Return a new task with its protected state."""
         replica = super().replica_of(task, framework)
-        replica.began = self._began | self._files if replica.id == 0 else self._began
+        files = {FILE + role: version for role, version in self._files.items()}
+        replica.began = self._began | files if replica.id == 0 else self._began
         replica.read_checkpoint = self._resumer.restore
         return replica
 

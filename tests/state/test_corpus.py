@@ -25,18 +25,25 @@ IMPORTED = {
 }
 """What is imported beforehand for a program that matches a pattern. The others find only NumPy."""
 
-NOT_REHEARSED = {"first_hook_of_a_global_tensor": "the handle of a removed hook is said to differ after a restart"}
+NOT_REHEARSED = {"first_hook_of_a_global_tensor": "handle is different after the restart"}
+"""The handle of a removed hook is said to differ."""
 NOT_RESUMED = {
-    "a_model_without_shapes_and_a_new_optimizer": "the first optimizer wraps Adam.step; a new process has made none",
-    "leave_in_different_steps": "task 0 leaves its loop in the first step, and no boundary comes after that",
+    "a_model_without_shapes_and_a_new_optimizer": "optimizer.step closure func is different after the restart"
 }
-"""Known faults, by program. The test fails if one of them is mended and still listed."""
+"""The first optimizer wraps Adam.step, and a new process has made none."""
+NOT_STOPPED = {"leave_in_different_steps"}
+"""Task 0 leaves its loop in the first step, and no boundary comes after that. The job runs to its end."""
 
 
 def expect_failure(request, program, known):
-    """Let the rest of the test fail if the program is listed."""
+    """Let the rest of a soak test fail if the program is listed. `test_it_is_kept` asserts how it fails."""
     if program.stem in known:
-        request.applymarker(pytest.mark.xfail(reason=known[program.stem], strict=True))
+        request.applymarker(pytest.mark.xfail(reason="a known fault", raises=AssertionError, strict=True))
+
+
+def assert_refused(run, message):
+    assert run.status == 1, run.stderr
+    assert re.search(f"UsageError: the loop over .*: {message}", run.stderr), run.stderr
 
 
 @pytest.fixture(scope="module")
@@ -81,13 +88,19 @@ def resumed_run(servers, program, folder, boundaries, **options):
 
 
 @EACH_PROGRAM
-def test_it_is_kept(request, servers, program, tmp_path):
+def test_it_is_kept(servers, program, tmp_path):
     plain = whole_run(servers[0], program, tmp_path)
-    expect_failure(request, program, NOT_REHEARSED)
+    if program.stem in NOT_REHEARSED:
+        assert_refused(servers[0].run(program, tmp_path, rehearse=1), NOT_REHEARSED[program.stem])
+        return
     assert whole_run(servers[0], program, tmp_path, rehearse=1) == plain
-    expect_failure(request, program, NOT_RESUMED)
+    if program.stem in NOT_RESUMED:
+        kept = {"name": "corpus", "checkpoint": tmp_path / "saved"}
+        assert servers[0].run(program, tmp_path, stop_after=1, **kept).status == STOPPED_EARLY
+        assert_refused(servers[1].run(program, tmp_path, resume="require", **kept), NOT_RESUMED[program.stem])
+        return
     resumed = (resumed_run(servers, program, tmp_path, boundaries) for boundaries in (1, 0))
-    assert next(filter(None, resumed), "it cannot be stopped") == plain
+    assert next(filter(None, resumed), None) == (None if program.stem in NOT_STOPPED else plain)
 
     text = program.read_text(encoding="utf-8")
     if "\nLIKE_A_PLAIN_LOOP = True\n" in text:
@@ -99,7 +112,7 @@ def test_it_is_kept(request, servers, program, tmp_path):
 @pytest.mark.soak
 @EACH_PROGRAM
 def test_it_resumes_from_each_of_its_first_steps(request, servers, program, tmp_path):
-    expect_failure(request, program, NOT_REHEARSED | NOT_RESUMED)
+    expect_failure(request, program, {*NOT_REHEARSED, *NOT_RESUMED, *NOT_STOPPED})
     resumed = (resumed_run(servers, program, tmp_path, steps, rehearse=1) for steps in range(12))
     assert set(itertools.takewhile(bool, resumed)) == {whole_run(servers[0], program, tmp_path)}
 
@@ -124,7 +137,7 @@ def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
 @pytest.mark.soak_except(1)
 @EACH_PROGRAM
 def test_check_raises_no_false_alarm(request, program, tmp_path):
-    expect_failure(request, program, NOT_RESUMED)
+    expect_failure(request, program, {*NOT_RESUMED, *NOT_STOPPED})
     command = [sys.executable, "-m", "taskgraph", "check", "--steps", "2", program]
     environ = os.environ | {"PYTHONPATH": str(CORPUS / "site-packages"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=280)
