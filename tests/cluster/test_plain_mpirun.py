@@ -17,7 +17,7 @@ def test_it_survives_the_death_of_one_rank_and_then_of_all_ranks_of_the_first_ho
     job.wait_for_line(r"^epoch 60$")
     lab.run("n1", "kill", "-9", *ranks(lab, "n1"))
     assert job.finish() == "COMPLETED" and job.results() == undisturbed(), job.text()
-    assert "ends when one of its ranks dies" not in job.text()
+    assert "ends when one of its ranks dies" not in job.text() and "IS MISSING" not in job.text()
 
 
 def test_mpirun_returns_the_status_of_the_job_after_the_waiters_of_all_hosts_have_connected(submit):
@@ -43,4 +43,4 @@ def test_it_ends_if_a_daemon_dies(lab, submit):
     kill(lab, "n2", pids(lab, "n2", r"^\S*prted")[0])
     job.finish()  # Open MPI may return 0, also without waiters
     assert "lost communication with a remote daemon" in job.text() and not job.results(), job.text()
-    assert "it ends the job and may return 0" in job.text()
+    assert "it ends the job and may return 0" in job.text() and "IS MISSING" in job.text().splitlines()[-1]

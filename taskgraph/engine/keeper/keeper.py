@@ -96,6 +96,7 @@ class Keeper:
         self._last_rank = LastRank(spec.launcher[0]) if spec.ends_launcher else None
         self._relaunch_wait = RelaunchWait(spec.supervisor, spec.attempt)
         self._access: EtcdAccess | None = None
+        self._failover: Failover | None = None
         self._has_rescued = False
 
     def run(self) -> None:
@@ -333,7 +334,7 @@ class Keeper:
         coordinator = self._coordinator(access)
         sidecar_id = SidecarId(attempt_id=self._spec.attempt_id, host=self._spec.host)
         lease = HostLease(self._spec.host, Process.current(), self._spec.lease_s, lambda: self._host.all_stopped)
-        failover = Failover(
+        failover = self._failover = Failover(
             sidecar_id,
             backups=self._spec.backups,
             placement=self._spec.placement,
@@ -392,7 +393,7 @@ class Keeper:
         The host's directory is last: while it exists, an interrupted clean-up can be tried again.
         """
         self._release()
-        if self._ending is not None and self._ending.message and not self._ending.is_cut_short:
+        if not self._may_be_cut_short():
             self._directory.mark_over()
         if not self._directory.over.exists():
             if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
@@ -403,6 +404,14 @@ class Keeper:
             attempt.close()
         remove_dead_siblings(self._directory)
         self._directory.remove()
+
+    def _may_be_cut_short(self) -> bool:
+        """Return False if the job has ended in order, or goes on without this host."""
+        if self._ending is None:
+            decision = None if self._failover is None else self._failover.newest
+            return decision is None or self._spec.host in decision.ranks_of or self._host.launcher_gone()
+        # The ranks of a job that has finished may have been killed before its final checkpoint was complete.
+        return self._ending.is_cut_short or (not self._ending.message and self._spec.writes_checkpoints)
 
     def _rescue(self) -> None:
         if self._has_rescued or (order := RescueOrder.found_in(self._directory)) is None:

@@ -117,7 +117,7 @@ class Sweeper:
                         self._rescue_of(directory)
             # A launcher may hang after the loss of a host. A supervisor's directories wait for its next attempt.
             if self._launcher is not None:
-                self._sweep([directory for directory in directories if not _has_processes(directory)])
+                self._sweep([directory for directory in directories if _is_handed_over(directory)])
             self._watch.wait(_LOOK_S)
 
     def _own_directories(self) -> list[HostDir]:
@@ -147,7 +147,7 @@ class Sweeper:
                 self._save(directory, rescue)
         except (TaskgraphError, OSError) as error:
             self._missing.problem = str(error)
-        until = time.monotonic() + _LEAVE_S
+        until = time.monotonic() + (0.0 if self._is_told_over else _LEAVE_S)
         while _has_processes(directory) and time.monotonic() < min(until, self._deadline):
             time.sleep(_LOOK_S / 4)
         self._is_unfinished |= directory.slots.exists() and not directory.over.exists()
@@ -209,6 +209,11 @@ def _has_ranks(directory: HostDir) -> bool:
     with suppress(OSError):  # the keeper has closed the roster, after it had killed the ranks
         return any(not entry.left and alive(entry.process) for entry in read_roster(directory))
     return False
+
+
+def _is_handed_over(directory: HostDir) -> bool:
+    """Return whether the keeper has closed the roster and left. A directory that is being set up has no keeper yet."""
+    return not directory.ranks.exists() and not _has_processes(directory)
 
 
 def _has_processes(directory: HostDir) -> bool:
