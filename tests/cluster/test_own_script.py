@@ -134,7 +134,9 @@ def test_a_dead_rank_that_ends_the_launch_costs_no_work(lab, script, launcher):
 )
 def test_a_job_that_loses_a_host_comes_back_before_the_jobs_that_depend_on_it(lab, script, launcher, host, silently):
     epochs = 300  # a job that recovers in place is still running when Slurm notices the loss
-    job = script.submit(script.line(launcher, arguments=(epochs, "$MS")).replace("'$MS'", "$(cat ms)"), "--hold")
+    line = script.line(launcher, arguments=(epochs, "MS")).replace(" MS", " $(cat ms)")
+    # A host that returns at once still gets Slurm's order to kill the old step, so the new one needs another number.
+    job = script.submit(f'[ -z "$SLURM_RESTART_COUNT" ] || srun true\n{line}', "--hold")
     (script.directory / "ms").write_text(str(MS))
     dependent = script.submit("echo too early", f"--dependency=afterok:{job.number}", "--nodes=1")
     lab.run(HEAD, "scontrol", "release", job.number)
@@ -145,7 +147,8 @@ def test_a_job_that_loses_a_host_comes_back_before_the_jobs_that_depend_on_it(la
     assert (restarts(lab, job), lab.state(dependent.number)) == (1, "PENDING"), job.text()
     assert_nothing_left(lab, [name for name in lab.names if name != host])
     lab.boot(host)
-    assert job.finish() == "COMPLETED" == dependent.finish(), job.text()
+    assert job.finish() == "COMPLETED", job.text()
+    assert dependent.finish() == "COMPLETED"
     assert "this is restart 1 of Slurm job" in job.text()
     assert_no_work_lost(job, expected=plain.results(epochs))
 
@@ -289,7 +292,7 @@ def test_the_trainer_is_rescued(lab, script, tmp_path):
     program = PROGRAMS / "as_trainer.py"
     alone = subprocess.run([sys.executable, program, str(EPOCHS), "0"], capture_output=True, text=True, timeout=200)
     line = script.line("srun --mpi=pmix --ntasks-per-node=1 -n 3", program)
-    job = script.submit(line)
+    job = script.submit(line, env={"TASKGRAPH_MAX_LOST_S": "1"})  # a busy machine would space the snapshots out
     job.wait_for_line("^epoch 25$")
     kill(lab, "n2", ranks(lab, "n2", program)[0])
     job.finish()
