@@ -8,6 +8,7 @@ import threading
 import time
 
 from taskgraph.system import slurm
+from taskgraph.system.child_usage import CHILD_USAGE
 
 ASK_EVERY_S = 300.0
 """A limit may be changed while the job runs, which only ``scontrol`` shows. Sites object to frequent calls."""
@@ -30,7 +31,8 @@ class Deadline:
         return self._at - now
 
     def _ask(self) -> None:
-        left_s = slurm.seconds_left(self._environ)
+        with CHILD_USAGE.own_child():
+            left_s = slurm.seconds_left(self._environ)
         self._at = time.monotonic() + left_s
 
 

@@ -13,13 +13,13 @@ that the signal may have hit.
 from __future__ import annotations
 
 import os
-import resource
 import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 
 from taskgraph.protocol.stopping import WARNINGS
+from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.system.processes import Process, descendants, signal_mask
 
 TAKEN = (*WARNINGS, signal.SIGTERM)
@@ -40,23 +40,18 @@ class Subprocesses:
     def begin(self) -> None:
         """Forget the children that have ended so far."""
         self._epoch = -1
-        self._before_epoch = self._latest = _reaped()
+        self._before_epoch = self._latest = CHILD_USAGE.of_program()
 
     def note_epoch(self, epoch: int) -> None:
         """Take a sample, given the current epoch. Rare samples only let children of earlier epochs count too."""
         if epoch != self._epoch:
             self._epoch, self._before_epoch = epoch, self._latest
-        self._latest = _reaped()
+        self._latest = CHILD_USAGE.of_program()
 
     def may_be_hit(self, number: int) -> bool:
         """Return whether a child has ended during this epoch, or a subprocess does not ignore a signal."""
         exposed = (one for one in descendants(Process.current()) if number not in signal_mask(one, "SigIgn"))
-        return any(exposed) or _reaped() != self._before_epoch
-
-
-def _reaped() -> int:
-    """Return a number that grows with each child that has been waited for: no process is without page faults."""
-    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
+        return any(exposed) or CHILD_USAGE.of_program() != self._before_epoch
 
 
 SUBPROCESSES = Subprocesses()

@@ -20,6 +20,7 @@ from taskgraph.cli.export import arrays_of, writer_of
 from taskgraph.config import JOB_NAME
 from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError, UsageError
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of, rewound
+from taskgraph.protocol.rescue import is_of_rescue
 
 _MOST_ROWS = 30
 
@@ -113,7 +114,7 @@ def _row(job: str, name: Name, found: Manifest | str, finished: set[str], is_bes
     written = datetime.fromtimestamp(found.written, UTC).strftime("%Y-%m-%d %H:%M:%S")
     state = "complete"
     if found.after_error:
-        state += ", after an error"
+        state += ", rescued" if is_of_rescue(found.name.generation) else ", after an error"
     if found.origin in finished:
         state += ", final state" if found.final else ", of a finished job"
     return f"{star:1} {job:20} {name!s:40} {found.num_tasks:>6} {sum(found.sizes):>14} {written:20} {state}"

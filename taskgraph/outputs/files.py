@@ -38,6 +38,7 @@ from taskgraph.resume.edits import Start
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.origin import own_work
 from taskgraph.state.snapshot import LoopState
+from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.system.invocation import with_moves
 from taskgraph.system.once import shared_logger
 from taskgraph.system.supervised import SupervisedAttempt
@@ -173,7 +174,7 @@ class OutputFiles:
     def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
         """Begin a journal, unless the job resumes. All ranks call this."""
         self._is_first_rank, self._places.resumes = is_first_rank, resumes
-        records, self._of_children = self._take_over(), unseen.work_of_children()
+        records, self._of_children = self._take_over(), CHILD_USAGE.of_program()
         why_not = self._start.why_not or self._why_unseen
         own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
@@ -377,7 +378,7 @@ class OutputFiles:
             launch=self._launch,
             stamp=self.clock() * 1000,
             shared=self._shared(),
-            has_children=self.mark.has_children or unseen.work_of_children() != self._of_children,
+            has_children=self.mark.has_children or CHILD_USAGE.of_program() != self._of_children,
         )
         locks.close_unlocked()
         if recorder is None:

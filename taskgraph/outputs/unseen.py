@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import resource
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -35,11 +34,6 @@ def changed_since(root: str, time_ns: int, follows: Callable[[str], bool]) -> li
                 ):
                     found.append(entry.path)
     return found
-
-
-def work_of_children() -> int:
-    """Return a number that grows whenever a child process has ended."""
-    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
 
 
 def seems_updated(path: str, times: tuple[int, int], has_children: bool) -> bool:

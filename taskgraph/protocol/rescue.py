@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from taskgraph.ids import Epoch, Generation, Host, TaskId
-from taskgraph.protocol.attempts import GENERATIONS, first_generation
+from taskgraph.protocol.attempts import GENERATIONS, first_generation, generations_before
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.placement import assign
@@ -64,6 +64,11 @@ def plan_rescue(held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahe
         return None
     unused_generation = first_generation(attempt + 1) - 1
     return RescuePlan(decision.boundary, unused_generation, decision.earlier, _writers(decision, held))
+
+
+def is_of_rescue(generation: Generation) -> bool:
+    """Return whether a checkpoint of this generation was written by a rescue."""
+    return generations_before(generation) == GENERATIONS - 1
 
 
 def ends_job(decision: Decision) -> bool:

@@ -80,17 +80,18 @@ def resume(lab, script, first, line, **expectations):
     assert_no_work_lost(first, second, **expectations)
     assert_nothing_left(lab, lab.names)
     assert not [path.name for path in script.place.glob("*/*") if path.name.startswith(("live", "rescue"))]
+    return second
 
 
 # ---- Slurm ends the job ----
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("launcher", [*LAUNCHERS, "taskgraph run"])
 def test_a_cancelled_job_resumes_where_it_was_and_does_not_come_back_by_itself(lab, script, launcher):
     job = script.submit(script.line(launcher))
     job.wait_for_line("^epoch 20$")
     lab.run(HEAD, "scancel", job.number)
-    assert job.finish() == "CANCELLED"
+    assert job.finish() == "CANCELLED" and "because" not in job.text().splitlines()[-1], job.text()
     resume(lab, script, job, script.line(launcher))
 
 
@@ -279,12 +280,15 @@ def test_a_job_whose_checkpoints_were_deleted_gets_none_back(lab, script):
 @pytest.mark.parametrize("kind", ["steps", "run", "pool"])
 def test_each_kind_of_program_is_rescued(lab, script, kind):
     line = script.line(program=PROGRAMS / f"as_{kind}.py", arguments=(EPOCHS, 300))
-    job = script.submit(line)
+    (script.directory / "unrelated.txt").touch()
+    job = script.submit(line, env={"TASKGRAPH_MAX_LOST_S": "1"})
     job.wait_for_line("^epoch 25$")
     lab.run(HEAD, "scancel", job.number)
     job.finish()
-    resume(lab, script, job, line, most_repeated=10)  # loops take a snapshot about once a second
+    (script.directory / "unrelated.txt").write_text("only a program with subprocesses may have changed it")
+    second = resume(lab, script, job, line, most_repeated=10)  # loops take a snapshot about once a second
     if kind == "steps":
+        assert "may differ" not in second.text(), second.text()
         assert (script.directory / "epochs.txt").read_text().split() == list(map(str, range(EPOCHS)))
 
 

@@ -127,7 +127,7 @@ class Rescue:
             if plan is not None and self._store.manifest(name := self._name(plan)) is None:
                 self._store.remove(name)
 
-    def outcome(self) -> Name | None:
+    def outcome(self) -> Manifest | None:
         """Wait while other hosts write, and return the checkpoint from which the next run resumes, if there is one."""
         notes, changed_at = None, time.monotonic()
         while (now := time.monotonic()) < min(changed_at + SILENT_S, self.deadline):
@@ -136,8 +136,7 @@ class Rescue:
             if newer != notes:
                 notes, changed_at = newer, now
             time.sleep(_POLL_S)
-        newest = self._newest(self._store.survey().complete)
-        return None if newest is None else newest.name
+        return self._newest(self._store.survey().complete)
 
     def has_finished(self) -> bool:
         """Return whether this run of the job has finished, or a later one has."""

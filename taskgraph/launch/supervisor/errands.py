@@ -55,7 +55,7 @@ def _rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Ep
             newest = rescue.outcome()
         except (TaskgraphError, OSError) as error:
             return 0, str(error)
-        return 0 if newest is None else newest.boundary, ""
+        return 0 if newest is None else newest.name.boundary, ""
 
     with ThreadPoolExecutor(len(own) or 1) as pool:  # the hosts of a machine wait for each other
         answers = [one for some in allgather(list(pool.map(lambda one: write(*one), own))) for one in some]

@@ -17,6 +17,7 @@ from taskgraph.system import slurm
 
 if TYPE_CHECKING:
     from taskgraph.engine.host.rescue import Rescue
+    from taskgraph.protocol.checkpoints import Manifest
 
 _NOTICE_S = 0.5
 """Slurm signals the steps one by one. Its notice of a cancellation may follow our SIGTERM by so many seconds."""
@@ -46,7 +47,8 @@ class _Output:
         with suppress(OSError):
             if self._start is not None:
                 with open(self.path, "a", encoding="utf-8") as file:
-                    return bool(file.write(f"{line_start(self.path) or ''}{notice(message)}\n"))
+                    start = line_start(f"/proc/self/fd/{file.fileno()}") or ""
+                    return bool(file.write(f"{start}{notice(message)}\n"))
         return False
 
 
@@ -65,7 +67,7 @@ class MissingResult:
         self._spec, self._environ = spec, environ
         self._position = int(environ.get("SLURM_PROCID", "0"))
         self._outputs: list[_Output] = []
-        self._is_batch_job = not spec.launchers
+        self._is_batch_job = False
         self._lost: Future[list[str]] | None = None
         self.problem = ""
         self.has_lost_first_host = False
@@ -91,11 +93,13 @@ class MissingResult:
             self.has_lost_first_host = self._spec.hosts[0] in self._lost.result()
         return self._lost is not None and (self._position == 0 or self.has_lost_first_host)
 
-    def report(self, rescue: Rescue | None, ended_at: float) -> None:
+    def report(self, name: str, rescue: Rescue | None, ended_at: float) -> None:
         """Requeue the job if that is right, and end its output with what has become of it.
 
         Parameters
         ----------
+        name
+            The name of the job.
         ended_at
             When this step got SIGTERM, by `time.monotonic`.
         """
@@ -108,13 +112,14 @@ class MissingResult:
             except TaskgraphError as error:
                 saved = f". Its checkpoints cannot be read: {error}"
         time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
-        loss = self._loss()
+        was_cut_off = self._was_cut_off()
+        loss = self._lost_hosts() or ("" if was_cut_off else self._lost_daemon())  # Slurm's SIGTERM kills daemons too
         cause = f", because {loss}" if loss else ""
-        message = f"THE RESULT IS MISSING: job {self._spec.job!r} did not finish{cause}{saved}"
-        message += f". {self._requeue(loss, rescue)}"
+        message = f"THE RESULT IS MISSING: job {name!r} did not finish{cause}{saved}"
+        message += f". {self._requeue(loss, was_cut_off, rescue)}"
         any(output.append(message) for output in self._outputs)
 
-    def _requeue(self, loss: str, rescue: Rescue | None) -> str:
+    def _requeue(self, loss: str, was_cut_off: bool | None, rescue: Rescue | None) -> str:
         """Requeue the job if that is right. Return what happens next, or what the user has to do."""
         number, again = slurm.job_id(self._environ), "Submit it again to continue"
         try:
@@ -124,7 +129,7 @@ class MissingResult:
                 restarts=slurm.restarts(self._environ),
                 is_queued=is_queued,
                 allows_requeue=allows_requeue,
-                was_cut_off=self._was_cut_off(),
+                was_cut_off=was_cut_off,
             )
             if (why_not := why_not_requeue(job)) is None:
                 slurm.requeue(number, self._environ)
@@ -142,9 +147,12 @@ class MissingResult:
             return any(shows_cancellation(line, self._environ["SLURM_JOB_ID"]) for line in self._outputs[0].lines())
         return None
 
-    def _loss(self) -> str:
+    def _lost_hosts(self) -> str:
         if self._lost is not None and (lost := self._lost.result()):
             return f"host {lost[0]} was lost" if len(lost) == 1 else f"hosts {', '.join(lost)} were lost"
+        return ""
+
+    def _lost_daemon(self) -> str:
         for output in self._outputs:
             with suppress(OSError):
                 if any(map(shows_lost_daemon, output.lines())):
@@ -152,6 +160,8 @@ class MissingResult:
         return ""
 
 
-def _what_is_saved(checkpoint: object, problem: str) -> str:
-    newest = "It has no checkpoint" if checkpoint is None else f"Its newest checkpoint is {checkpoint}"
+def _what_is_saved(checkpoint: Manifest | None, problem: str) -> str:
+    newest = "It has no checkpoint"
+    if checkpoint is not None:
+        newest = f"Its newest checkpoint was written at {time.strftime('%F %T', time.localtime(checkpoint.written))}"
     return f". Its last snapshots could not be saved: {problem}. {newest}" if problem else f". {newest}"

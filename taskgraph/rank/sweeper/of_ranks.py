@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Config
-from taskgraph.engine.host.keeper_spec import program_id
 from taskgraph.engine.site import ROOT, Site
 from taskgraph.protocol.strength import same_hosts
 from taskgraph.rank.sweeper.step import SweeperSpec, start_sweepers, without_sweepers
@@ -43,7 +42,7 @@ class LaunchSweepers:
             launcher = next(iter(launchers(Process.current())), None) if is_first_here else None
             found = communicator.gather(launcher and (machine(), socket.gethostname(), launcher), root=ROOT)
             if found and any(found) and slurm.in_batch_job(os.environ) and "SLURM_JOB_NODELIST" in os.environ:
-                self._spec = _spec(self._launch_id, config, list(filter(None, found)))
+                self._spec = _spec(self._launch_id, list(filter(None, found)))
         return self._launch_id
 
     def start(self) -> None:
@@ -61,7 +60,7 @@ class LaunchSweepers:
 SWEEPERS = LaunchSweepers()
 
 
-def _spec(launch_id: str, config: Config, machines: list[tuple[str, str, Process]]) -> SweeperSpec:
+def _spec(launch_id: str, machines: list[tuple[str, str, Process]]) -> SweeperSpec:
     allocated = slurm.expand_hosts(os.environ["SLURM_JOB_NODELIST"])
     used = [host for host, names in same_hosts(allocated, [name for _, name, _ in machines]).items() if names]
     return SweeperSpec(
@@ -69,8 +68,6 @@ def _spec(launch_id: str, config: Config, machines: list[tuple[str, str, Process
         hosts=tuple(used if len(used) == len(machines) else allocated),  # Slurm may have other names for them
         starter=Process.current(),
         launchers={machine: launcher for machine, _, launcher in machines},
-        job=config.name,
-        program=program_id(config.name),
         launcher_output=_output_of(launchers(Process.current())),
     )
 

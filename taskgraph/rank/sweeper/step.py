@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -16,6 +15,7 @@ from pathlib import Path
 from taskgraph.notices import notice
 from taskgraph.protocol import typed_json
 from taskgraph.system import slurm
+from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.system.launcher import LAUNCHERS_OWN
 from taskgraph.system.processes import Process, children, kill, print_for, unbound
 
@@ -43,8 +43,6 @@ class SweeperSpec:
         The process that has asked for them.
     launchers
         The launcher's process on each machine. Empty: the starter is a supervisor, whose end closes standard input.
-    job, program
-        The name of the first job, and its `KeeperSpec.program`.
     launcher_output
         The file to which the launcher writes its errors, if it is known.
     kill_wait_s
@@ -55,8 +53,6 @@ class SweeperSpec:
     hosts: tuple[str, ...]
     starter: Process
     launchers: Mapping[str, Process] = field(default_factory=dict)
-    job: str = ""
-    program: str = ""
     launcher_output: str = ""
     kill_wait_s: float = 30.0
 
@@ -73,7 +69,8 @@ class SweeperSpec:
 def start_sweepers(spec: SweeperSpec, environ: Mapping[str, str]) -> None:
     """Start the sweepers of a launch in the background. They end by themselves."""
     command = ["/bin/sh", "-c", '"$@" &', "sh", *_command("start", spec)]  # so that no child is left to a rank
-    threading.Thread(target=_spawn(command, environ, subprocess.DEVNULL).wait, daemon=True).start()
+    with CHILD_USAGE.own_child(), suppress(subprocess.TimeoutExpired):
+        _spawn(command, environ, subprocess.DEVNULL).wait(_END_S)
 
 
 @contextmanager

@@ -57,6 +57,7 @@ class Sweeper:
         self._ended_at = self._deadline = math.inf  # finite once Slurm is ending the batch job
         self._supervisor_has_left = self._is_told_over = False
         self._rescues: dict[tuple[HostDir, RescueOrder], Rescue] = {}
+        self._job: KeeperSpec | None = None
         self._is_unfinished = False
         self._missing = MissingResult(spec, os.environ)
 
@@ -70,7 +71,7 @@ class Sweeper:
             threading.Thread(target=self._listen, daemon=True).start()
         else:
             self._watch.add(self._launcher)
-            self._missing.begin()
+        self._missing.begin()
 
         self._wait_for_end_of_launch()
         self._sweep(self._own_directories())
@@ -80,8 +81,13 @@ class Sweeper:
             remove_if_empty(of_user)
         # Ranks that Slurm has stopped may have saved their state, but their output may have died with the script.
         self._is_unfinished |= self._batch_job_ends() and bool(self._rescues)
-        if self._is_unfinished and not self._is_told_over and self._missing.is_responsible():
-            self._see_batch_job_out()
+        if (
+            self._job is not None
+            and self._is_unfinished
+            and not self._is_explained()
+            and self._missing.is_responsible()
+        ):
+            self._see_batch_job_out(self._job)
 
     # ---- waiting ----
 
@@ -122,12 +128,13 @@ class Sweeper:
 
     def _own_directories(self) -> list[HostDir]:
         """Return the directories of the launch on this machine, and claim the new ones."""
-        found = [directory for directory, spec in _all_directories() if spec.launch_id == self._spec.launch_id]
-        for directory in found:
+        found = {directory: spec for directory, spec in _all_directories() if spec.launch_id == self._spec.launch_id}
+        for directory, spec in found.items():
+            self._job = spec
             with suppress(OSError):  # its keeper has just removed it
                 if not directory.sweeper.exists():
                     write_process(directory.sweeper, Process.current())
-        return found
+        return list(found)
 
     # ---- the directories ----
 
@@ -147,8 +154,11 @@ class Sweeper:
                 self._save(directory, rescue)
         except (TaskgraphError, OSError) as error:
             self._missing.problem = str(error)
-        until = time.monotonic() + (0.0 if self._is_told_over else _LEAVE_S)
-        while _has_processes(directory) and time.monotonic() < min(until, self._deadline):
+        # Ranks may use Slurm's grace time for a handler of their own. A keeper needs only a moment after them.
+        until = time.monotonic() + _LEAVE_S
+        while _has_processes(directory) and not self._is_told_over and time.monotonic() < min(until, self._deadline):
+            if self._deadline < math.inf and _has_ranks(directory):
+                until = time.monotonic() + _LEAVE_S
             time.sleep(_LOOK_S / 4)
         self._is_unfinished |= directory.slots.exists() and not directory.over.exists()
         with suppress(TaskgraphError, OSError):
@@ -182,23 +192,26 @@ class Sweeper:
 
     # ---- the end of the batch job ----
 
-    def _see_batch_job_out(self) -> None:
+    def _is_explained(self) -> bool:
+        """Return whether a supervisor ends in order, and so says by itself what has happened. It may need a moment."""
+        until = min(time.monotonic() + 0.2 * self._spec.kill_wait_s, self._deadline)
+        while not self._spec.launchers and not self._supervisor_has_left and time.monotonic() < until:
+            self._watch.wait(_LOOK_S / 4)
+        return self._is_told_over
+
+    def _see_batch_job_out(self, job: KeeperSpec) -> None:
         """Wait until the script has ended, and then requeue the job or say that its result is missing."""
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
         ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
         while not self._batch_job_ends():
-            if any(self._is_run_again(spec) for _, spec in _all_directories()):
-                return
+            if any(spec.program == job.program and spec.launch_id != job.launch_id for _, spec in _all_directories()):
+                return  # the script runs the job again, and that launch has its own sweepers
             if ask_at <= (now := time.monotonic()) < ask_until:
                 ask_at = now + _ASK_S
                 with suppress(TaskgraphError):
                     slurm.requeue_deserted(os.environ)
             self._watch.wait(_LOOK_S / 2)
-        if self._launcher is not None:  # a supervisor returns a true status, and requeues by itself
-            self._missing.report(next(reversed(self._rescues.values()), None), self._ended_at)
-
-    def _is_run_again(self, spec: KeeperSpec) -> bool:
-        return spec.program == self._spec.program and spec.launch_id != self._spec.launch_id
+        self._missing.report(job.job, next(reversed(self._rescues.values()), None), self._ended_at)
 
 
 def _all_directories() -> list[tuple[HostDir, KeeperSpec]]:
