@@ -19,6 +19,7 @@ from taskgraph.tasks.collective import checked_group
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.own_context import OutsideEpoch
 from taskgraph.tasks.replicated import UpdateCall
+from taskgraph.tasks.temporaries import is_temporary, owner_of
 
 Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
@@ -294,7 +295,8 @@ class Framework:
             The state to protect. Arrays, strings, and anything else that NumPy can convert to a numeric array (except
             mappings and models) are copied into a new array with the same memory layout. Any other object that
             `taskgraph.steps` can save, such as a model, a dict, or a tuple of these, is protected as it is, along with
-            everything it references. In both cases, keep the return value and modify it in place.
+            everything it references. In both cases, keep the return value and modify it in place. A large array that
+            nothing else refers to, as in ``protect("u", np.ones(n))``, is not copied.
         copy
             If False, protect the object itself even if NumPy could convert it to an array. Use this for a tensor, a
             list of numbers, or an empty list.
@@ -329,10 +331,14 @@ class Framework:
             return None
         if save is not None or load is not None:
             raise UsageError(f"protect({name!r}) was given an array and save= or load=: use one or the other")
+        is_ours = is_temporary(array)
         given = _as_plain_array(array) if copy else None
         if given is None:
             self._objects[name] = array
             return array
+        if is_ours and (owner := owner_of(given)) is not None:
+            self._state[name] = owner
+            return owner
         column_major = given.flags.f_contiguous and not given.flags.c_contiguous
         state: NDArray[Any] = np.array(given, order="F" if column_major else "C", copy=True, subok=False)
         self._state[name], self._given[name] = state, array
