@@ -1,6 +1,6 @@
 """What a large state costs: pauses, time, memory, checkpoints and recovery. Side by side in one run.
 
-python benchmarks/large.py [run] [recovery] [checkpoint] [ranks] [objects] [numpy|torch] [100|1000] [short]
+python benchmarks/large.py [graphs] [run] [recovery] [checkpoint] [ranks] [objects] [numpy|torch] [100|1000] [short]
 
 The program is `large_program.py`, with two tasks. `short` runs it for 15 s and not for 60 s. It needs 16 GB of memory.
 
@@ -18,11 +18,15 @@ The state is ten NumPy arrays, or a PyTorch model with AdamW. The baseline is th
 - `ranks` resumes on two ranks what one, two or four have written. Time runs from the call of `tg.steps` to the next
   step, and memory is the whole job's peak until then. From one rank's checkpoint, rank 0 reads everything and sends
   half to rank 1, which waits meanwhile.
+- `graphs` runs `large_graphs.py` on four simulated hosts with 256 MiB of state each. A figure is the highest sum of a
+  host's private memory and slots, sampled every 5 ms, less that of the same job without state, over the state that the
+  host began with.
 """
 
 import collections
 import contextlib
 import functools
+import re
 import shutil
 import statistics
 import subprocess
@@ -37,6 +41,7 @@ from launch import report
 from taskgraph.testing import mpirun
 
 PROGRAM = str(Path(__file__).resolve().with_name("large_program.py"))
+GRAPH = str(Path(__file__).resolve().with_name("large_graphs.py"))
 WAYS, MIB = ("steps", "run"), 1 << 20
 RUN_S = 15 if "short" in sys.argv else 60
 # Else glibc gives a share of the gradients back in each step, which differs from run to run, and the steps by a third.
@@ -222,6 +227,48 @@ def objects(figures):
             SCALES[way, "objects"][count] = max(pauses_s(found)), peak(found) - peak(short_plain("objects", count))
 
 
+def memory_of_host(pid, directory, host):
+    try:
+        info = psutil.Process(pid).memory_info()
+        slots = sum(512 * path.stat().st_blocks for path in directory.glob(f"*/large-*-{host}/slots/slots-*"))
+    except (psutil.Error, OSError):  # the host is lost, or the job is over
+        return 0
+    return info.rss - info.shared + slots
+
+
+def peak_of_hosts(size, **options):
+    """Run the graph. Return the most memory that any of its hosts has had."""
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        environ = mpirun.environment(psutil.Process().environ(), Path(folder))
+        environ |= {f"TASKGRAPH_{name.upper()}": value for name, value in (options | {"directory": directory}).items()}
+        command = [sys.executable, "-m", "taskgraph", "run", "-n", "4", "--oversubscribe", "--no-replace", GRAPH]
+        log, most, deadline = Path(folder, "log"), 0, time.monotonic() + 600
+        with log.open("w") as output:
+            job = subprocess.Popen([*command, str(size), "40"], cwd=folder, env=environ, stdout=output, stderr=output)
+        while job.poll() is None and time.monotonic() < deadline:
+            for host, pid in re.findall(r"^host(\d) (\d+)$", log.read_text(), re.MULTILINE):
+                most = max(most, memory_of_host(int(pid), Path(directory), host))
+            time.sleep(0.005)
+        job.kill()
+        if job.wait():
+            sys.exit(f"{' '.join(command)} has failed with {options}:\n{log.read_text()[-4000:]}")
+    return most
+
+
+def graphs(figures, size=256):
+    saving = {"checkpoint": "saved", "checkpoint_every": "2s"}
+    settings = [
+        ("no backups", 3.1, {}),
+        ("no backups, checkpoints", 3.1, saving),
+        ("one backup", 5.2, {"backups": "1"}),
+        ("one backup, a snapshot in each epoch", 5.2, {"backups": "1", "protect_every": "1"}),
+        ("one backup, checkpoints, a lost host", 8.2, saving | {"backups": "1", "faults": "kill-host host=1 epoch=20"}),
+    ]
+    fixed = peak_of_hosts(0)
+    for name, aim, options in settings:
+        show(figures, f"graph, {name}", (peak_of_hosts(size, **options) - fixed) / (size * MIB), aim)
+
+
 def scales(figures):
     for (way, kind), by_size in SCALES.items():
         if len(by_size) == 2:
@@ -236,9 +283,9 @@ def chosen(*choices):
 
 def main():
     figures = {}
-    for part in chosen(checkpoint, ranks, recovery, objects, run):
-        if part is objects:
-            objects(figures)
+    for part in chosen(graphs, checkpoint, ranks, recovery, objects, run):
+        if part in (graphs, objects):
+            part(figures)
             continue
         for kind in chosen("numpy", "torch"):
             for size in chosen(100, 1000):

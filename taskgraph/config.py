@@ -144,7 +144,7 @@ class Config:
     """Epochs between snapshots; `'auto'` and `None` [adapt to their cost](graphs.md#how-often-state-is-saved)."""
     lazy_backups: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
     """Backups keep only snapshots, and run `init` when they take over. By default, this is enabled if the job uses
-    GPUs."""
+    GPUs or has [a large state](large-state.md#in-memory)."""
     retries: Annotated[int, takes.integer(0), ProgramKind.GRAPH] = 0
     """How many times to [try again](replay.md#retries) after an exception in a task."""
     replay: Annotated[str, takes.REPLAY, ProgramKind.GRAPH] = "on"

@@ -347,7 +347,10 @@ cdef class Blocks:
             source = pull(stream, n)
             if source == NULL:
                 return False
-            self.hashes[number] = copy_and_hash(target + i * self.block, source, n, self.stream)
+            if source == target + i * self.block:     # it was received in its place
+                self.hashes[number] = hash_bytes(source, n)
+            else:
+                self.hashes[number] = copy_and_hash(target + i * self.block, source, n, self.stream)
             self.versions[number] = version
         return True
 

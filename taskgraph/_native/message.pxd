@@ -18,6 +18,10 @@ cdef enum Kind:
     BATCH = 5               # several messages with short values, each at a multiple of 8 bytes
     BULK = 6                # frames from the worker of one rank to that of another
 
+cdef enum:
+    BLOCKS = 1              # `channel` of a COPY whose receiver provides the memory
+
+
 cdef enum Flag:
     INLINE = 1              # the payload is in the same message
     FORTRAN = 2             # column-major

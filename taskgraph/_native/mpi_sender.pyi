@@ -20,3 +20,6 @@ class MpiSender(Pump):
     def send_control(self, peer: Rank, topic: int, epoch: int, data: bytes) -> int: ...
     def send_copy(self, peer: Rank, frames: list[Any]) -> int:
         """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""
+
+    def send_blocks(self, peer: Rank, frames: list[Any]) -> None:
+        """Send blocks of a long copy, for which the receiver provides the memory. They must not change until then."""

@@ -21,8 +21,8 @@ from numpy cimport ndarray
 
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.message cimport (
-    ARRAY, BATCH, BULK, CONTROL, COPY, EAGER_BYTES, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL,
-    PIECEWISE_BYTES, SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, EAGER_BYTES, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT,
+    PIECEMEAL, PIECEWISE_BYTES, SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
 )
 from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, TG_PROC_FAILED, MPI_Comm_rank, MPI_Comm_size, MPI_Error_class,
@@ -129,6 +129,10 @@ cdef class MpiSender(Pump):
 
     cpdef int send_copy(self, int peer, list frames) except -1:
         return self.send_frames(peer, COPY, 0, 0, frames)
+
+    def send_blocks(self, int peer, list frames not None):
+        """Send blocks of a long copy, for which the receiver provides the memory. They must not change until then."""
+        self.send_frames(peer, COPY, BLOCKS, 0, frames)
 
     cdef Header* start_header(self, uint64_t channel, uint64_t epoch) noexcept:
         cdef Header* header = <Header*>self.scratch
@@ -257,7 +261,7 @@ cdef class MpiSender(Pump):
 
         # A value that is sent after a long copy would have to wait until all of the copy has crossed the network. A
         # stream has only a few pieces on the way at a time, so the value waits for those at most.
-        is_streamed = kind == COPY and self.streams_copies and header.nbytes > STREAMED_BYTES
+        is_streamed = kind == COPY and (channel == BLOCKS or self.streams_copies and header.nbytes > STREAMED_BYTES)
         header.flags = STREAMED if is_streamed else 0
         self.send_scratch(peer, at, MESSAGE)
         if self.epoch.hook is not None and kind != BULK:

@@ -37,8 +37,9 @@ from taskgraph._native.channel cimport EpochRunner, Port
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.committer cimport Committer
 from taskgraph._native.message cimport (
-    ARRAY, BATCH, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL,
-    PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, empty, empty_bytes, fits, head_bytes, Header, lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT,
+    PIECEMEAL, PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, empty, empty_bytes, fits, head_bytes, Header,
+    lead_bytes,
 )
 from taskgraph._native.mpi_sender cimport MESSAGE, PAYLOAD, MpiSender, Traffic, error_text, padded, piece_bytes
 from taskgraph._native.mpih cimport (
@@ -145,7 +146,8 @@ cdef class MpiTransport(MpiSender):
         ``on_control(source, topic, epoch, data)`` is called for every control message of this generation,
         ``on_copy(source, frames)`` for every copy of a snapshot, and ``on_stray(source, generation)`` for every
         message of another generation (one of a later generation is kept). ``on_lost(rank)`` is called when MPI reports
-        that a peer has died. The rank is then no longer a peer.
+        that a peer has died. The rank is then no longer a peer. ``on_blocks(source)`` returns the arrays into which a
+        message of `send_blocks` is received.
     spin_s, doze_s : float
         A wait polls without a pause for `spin_s` seconds, then yields the processor between polls. After `doze_s`
         seconds it sleeps between polls. If `spin_s` is zero, ranks share cores.
@@ -602,7 +604,7 @@ cdef class MpiTransport(MpiSender):
         self.generation = generation
         self.sends.await_none()
         self.backlog.await_none()
-        self.streams.forget_times()
+        self.streams.end_generation()
 
         # The rest of a half-received control message will be dropped as old, and its first parts must not be joined to
         # the next message of that topic. The rest of an urgent message is still delivered.
@@ -701,7 +703,8 @@ cdef class MpiTransport(MpiSender):
             return 0
         if generation == self.generation or (kind == CONTROL and channel in self.urgent):
             if kind == COPY:
-                self.deliver_copy(source, memory)
+                if channel != BLOCKS:
+                    self.deliver_copy(source, memory)
             elif kind == CONTROL:
                 self.deliver_control(source, more, channel, epoch, memory)
             elif kind == BULK:
@@ -729,7 +732,10 @@ cdef class MpiTransport(MpiSender):
         try:
             check(<Header*>buffer, received)
             header = (<Header*>buffer)[0]
-            memory = self.waiting_buffer(peer, &header)
+            if header.kind == COPY and header.channel == BLOCKS:
+                memory = self.memory_for_blocks(peer, &header, buffer)
+            else:
+                memory = self.waiting_buffer(peer, &header)
             if memory is None:
                 memory = self.make_memory(&header, buffer)
         except Exception as error:
@@ -809,6 +815,17 @@ cdef class MpiTransport(MpiSender):
             return None
         return self.epoch.recipient.buffer_for(header.channel, header.epoch, header.dtype, header.nbytes)
 
+    cdef list memory_for_blocks(self, int peer, const Header* header, const char* buffer):
+        """Return the arrays that the worker provides for the blocks of a long copy, or None."""
+        cdef const int64_t* sizes = <const int64_t*>(buffer + sizeof(Header)) + header.ndim
+        cdef list arrays = self.handlers.on_blocks(peer) if header.generation == self.generation else None
+        cdef ndarray array
+        cdef uint32_t i
+        if arrays is not None:
+            if [cnp.PyArray_NBYTES(array) for array in arrays] != [sizes[i] for i in range(header.frames)]:
+                raise ValueError("the blocks of a copy differ from those that were announced")
+        return arrays
+
     cdef object make_memory(self, Header* header, char* buffer):
         """Create the memory for a payload: an array, or a list of frames. For a control message, return its bytes."""
         cdef int64_t* shape = <int64_t*>(buffer + sizeof(Header))
@@ -851,7 +868,8 @@ cdef class MpiTransport(MpiSender):
                                      header.flags & PIECEMEAL, arriving)
         if header.flags & STREAMED:
             arriving.parts += 1
-            return self.streams.add(arriving.source, False, arriving.memory, arriving)
+            return self.streams.add(arriving.source, False, arriving.memory, arriving,
+                                    arriving.generation < self.generation)
         cdef int64_t start = now_ns()
         for array in <list>arriving.memory:
             self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)

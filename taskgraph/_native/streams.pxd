@@ -21,6 +21,7 @@ cdef struct Stream:
     bint is_queued              # an earlier one with the same peer and direction is not done
     bint is_done
     bint is_timed               # it counts in `Streams.receiving_ns`
+    bint is_unwanted            # its generation is over, so nobody reads what it receives
     int code                    # of the MPI call that has failed, or MPI_SUCCESS
     Frame* frames
     int count, frame            # the number of frames, and the one with the next piece
@@ -39,7 +40,7 @@ cdef class Streams:
     cdef int timed              # the number of timed receives that are not done
     cdef int64_t since_ns       # from when on there have been such
     cdef int64_t received_ns    # for how long there were such before that
-    cdef int add(self, int peer, bint is_send, list frames, object owner) except -1
+    cdef int add(self, int peer, bint is_send, list frames, object owner, bint is_unwanted=*) except -1
     cdef bint advance(self) noexcept nogil
     cdef bint advance_one(self, Stream* stream) noexcept nogil
     cdef void open_piece(self, Stream* stream) noexcept nogil
@@ -48,5 +49,5 @@ cdef class Streams:
     cdef bint are_open(self) noexcept nogil
     cdef int64_t receiving_ns(self) noexcept
     cdef tuple collect(self)
-    cdef void forget_times(self) noexcept
+    cdef void end_generation(self) noexcept
     cdef int abandon(self, int peer) except -1

@@ -29,7 +29,7 @@ cdef enum:
 cdef class Streams:
     """The copies that one rank sends and receives in pieces. The caller sets `comm` and `tag`."""
 
-    cdef int add(self, int peer, bint is_send, list frames, object owner) except -1:
+    cdef int add(self, int peer, bint is_send, list frames, object owner, bint is_unwanted=False) except -1:
         """Begin to send or receive some buffers. `owner` must keep them alive, and is returned by `collect`."""
         cdef Stream* stream = <Stream*>calloc(1, sizeof(Stream) + len(frames) * sizeof(Frame))
         cdef Stream** end = &self.first
@@ -45,6 +45,7 @@ cdef class Streams:
                 total += frame.shape[0]
         stream.piece_bytes = min(max(total // MANY_PIECES, <size_t>LEAST_PIECE), <size_t>MOST_PIECE)
         stream.peer, stream.is_send, stream.is_timed, stream.code = peer, is_send, not is_send, MPI_SUCCESS
+        stream.is_unwanted = is_unwanted
         Py_INCREF(owner)
         stream.owner = <PyObject*>owner
         while end[0] != NULL:
@@ -91,7 +92,8 @@ cdef class Streams:
 
     cdef void open_piece(self, Stream* stream) noexcept nogil:
         cdef Frame* frame = &stream.frames[stream.frame]
-        cdef char* memory = frame.memory + stream.offset
+        # Unwanted pieces overwrite each other, so that they take no further pages.
+        cdef char* memory = frame.memory + (0 if stream.is_unwanted else stream.offset)
         cdef int length = <int>min(frame.nbytes - stream.offset, stream.piece_bytes)
         cdef int at = (stream.oldest + stream.open) % MOST_OPEN
         if stream.is_send:
@@ -153,10 +155,11 @@ cdef class Streams:
             free(stream)
         return found
 
-    cdef void forget_times(self) noexcept:
-        """Stop timing the current streams. Their generation is over, and a silent sender may never finish them."""
+    cdef void end_generation(self) noexcept:
+        """Discard the rest of what is being received, and stop timing it: a silent sender may never finish."""
         cdef Stream* stream = self.first
         while stream != NULL:
+            stream.is_unwanted = not stream.is_send
             self.stop_timing(stream)
             stream = stream.next
 

@@ -42,6 +42,8 @@ class TaskFiles:
     ----------
     handed_over
         The snapshots that a relaunch has brought from other hosts, while they are in no slot yet.
+    is_needed
+        Returns True while this rank has yet to write the snapshots that its host holds back.
     """
 
     def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int) -> None:
@@ -52,6 +54,7 @@ class TaskFiles:
         self._kept: dict[tuple[TaskId, int], TaskDescription] = {}
         self._blocks_of_pieces: dict[Digest, list[bytes]] = {}
         self.handed_over: Mapping[TaskId, HandedOver] = {}
+        self.is_needed: Callable[[], bool] = bool
         self._reader = CheckpointReader(store, num_tasks)
 
     def declare(self, replica: Replica) -> None:

@@ -87,6 +87,7 @@ class CheckpointThread:
         self._commits = commits
         self._coordinator = coordinator
         self._files = files
+        files.is_needed = lambda: self.unwritten() is not None
         self._rounds = rounds
         self._heartbeat = heartbeat
         self._changing = threading.Lock()
@@ -165,6 +166,11 @@ class CheckpointThread:
     def on_damage(self, discard_epoch: Callable[[], None]) -> None:
         """Set the function that keeps the current epoch from being committed, if a signal may have damaged it."""
         self._discard_epoch = discard_epoch
+
+    def unwritten(self) -> Epoch | None:
+        """Return the boundary whose files this rank has yet to write, or None."""
+        wanted = self._wanted
+        return None if wanted is None or wanted == self._written else wanted.boundary
 
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""

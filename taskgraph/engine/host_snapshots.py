@@ -20,7 +20,9 @@ from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History, in_current_history
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.protocol.memory import Level, Room
 from taskgraph.protocol.shared_pieces import Digest
+from taskgraph.protocol.snapshot_plan import SLOTS
 from taskgraph.snapshots import copies
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import END_BITS, REFERENCES, committed_called_of, exit_status_of, has_references, note
@@ -30,10 +32,10 @@ from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import Replicas
 from taskgraph.snapshots.shared_memory import PackMemory
 from taskgraph.snapshots.shared_parts import contents_of, without_pieces
-from taskgraph.snapshots.slot_delta import Delta, WrittenSnapshot, send_held
+from taskgraph.snapshots.slot_delta import Delta, DeltaHead, WrittenSnapshot, send_held
 from taskgraph.snapshots.slot_file import Form, StoredSnapshot
 from taskgraph.snapshots.slots import Refusal, SlotDir
-from taskgraph.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.framework import LARGE_STATE, Stored
 from taskgraph.tasks.on_commit import CALLS
@@ -50,14 +52,23 @@ class HostSnapshots:
         Position of this rank among the ranks of its host.
     checkpoints
         The tasks' files in checkpoints; None if the job has no checkpoints.
+    room
+        See `SnapshotStore`.
     """
 
     def __init__(
-        self, slots: SlotDir, commits: CommitRecords, index: int, checkpoints: TaskFiles | None = None
+        self,
+        slots: SlotDir,
+        commits: CommitRecords,
+        index: int,
+        checkpoints: TaskFiles | None = None,
+        room: Room | None = None,
     ) -> None:
+        self.room = room
+        self._level = Level()
         self._slots = slots
         self.admits = slots.admits
-        self._line = commits.line(index)
+        self._commits, self._line = commits, commits.line(index)
         self._checkpoints = checkpoints
         self._snapshot_writers: dict[TaskId, SnapshotWriter] = {}
         self._copy_writers: dict[TaskId, SlotWriter] = {}
@@ -65,6 +76,14 @@ class HostSnapshots:
         self._resumed: dict[TaskId, StoredSnapshot] = {}
         self._generation: Generation = 0
         self._packs = Packs(slots)
+        self._declared: dict[TaskId, list[int]] = {}
+        """The tasks that have no memory reserved yet, each with the sizes of its shared arrays."""
+        self._found: set[TaskId] = set()
+        """The tasks of which the host had snapshots when a generation began."""
+
+    @property
+    def _is_large(self) -> bool:
+        return self._level.slots < SLOTS
 
     def held(self) -> Collection[SnapshotId]:
         """Return the complete snapshots of the host."""
@@ -75,22 +94,32 @@ class HostSnapshots:
         return [SnapshotId(*snapshot[:3]) for snapshot in self._slots.inventory(task)]
 
     def declare(self, replica: Replica) -> None:
-        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+        """Take note of a task that has been built."""
         self.release(replica.id)
-        at_once = not generations_before(self._generation)
+        self._declared[replica.id] = []
         form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.has_unnamed_parts)
         if replica.framework.shared:  # the references to its pieces are one more part
             shared = replica.shared_arrays
             form = replace(form, sizes=tuple(size * (at not in shared) for at, size in enumerate(form.sizes)))
             form = replace(form, is_open=True)
-            if at_once and shared:
-                self._packs.reserve(list(shared.values()), self._generation)
-        writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, at_once=at_once)
+            self._declared[replica.id] = list(shared.values())
+        writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, reserves=False)
         if replica.framework.parts is not None:
             replica.framework.parts.memory = writer.pool
             replica.framework.parts.shared_memory = PackMemory(self._packs, replica.id, self._generation)
         if self._checkpoints is not None:
             self._checkpoints.declare(replica)
+
+    def reserve(self, level: Level) -> None:
+        """Reserve memory for the snapshots of the tasks declared since. Raises UsageError if there is too little."""
+        self._level = level
+        count = level.slots if self._is_large else self._slots.room
+        at_once = not generations_before(self._generation)
+        declared, self._declared = self._declared, {}
+        for task, shared in declared.items():
+            if at_once and shared:
+                self._packs.reserve(shared, self._generation, count)
+            self._snapshot_writers[task].pool.reserve(count, at_once=at_once)
 
     def describe(self, tasks: Iterable[TaskId]) -> bytes:
         """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
@@ -102,6 +131,7 @@ class HostSnapshots:
 
     def release(self, task: TaskId) -> None:
         """Give up the memory for the snapshots of a task. Complete ones stay until a commit frees them."""
+        self._declared.pop(task, None)
         before = self._snapshot_writers.pop(task, None)
         if before is not None:
             before.close()
@@ -119,6 +149,7 @@ class HostSnapshots:
         self._copy_writers = {}
         self._slots.begin_generation(generation, tuple(sorted(history.items())))
         for snapshot in self._slots.inventory():
+            self._found.add(snapshot.task)
             if not in_current_history(snapshot.boundary, snapshot.generation, history):
                 self._slots.free(snapshot, generation)
 
@@ -126,10 +157,14 @@ class HostSnapshots:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
         stored: dict[int, tuple[Digest, object]] = {}  # by id: tasks have the very same pieces of replicated state
         hashed = replicas.replicated.take_hashed()
+        if self._is_large:
+            self._drop_orphans()
         for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True):
             task, boundary, generation, exit_status = snapshot
             writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
             replica = replicas[task]
+            if self._is_large and not (self._level.has_spare and self._checkpoints and self._checkpoints.is_needed()):
+                self._free_held_back(task)
             if replica.calls or replica.in_flight or replica.log or not writer.repeat(boundary, generation, noted):
                 parts = replicas.parts(task)
                 if shared := {at: id(parts[at]) for at in replica.shared_parts}:
@@ -140,8 +175,23 @@ class HostSnapshots:
                     parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
                     noted |= REFERENCES
                 self._write(writer, snapshot, noted, parts)
-                if replica.has_only_arrays:
+                if replica.has_only_arrays and not self._is_large:  # compiled code sends no long copies
                     writer.prepare(replica.arrays)
+
+    def _free_held_back(self, task: TaskId) -> None:
+        """Free a snapshot that only a checkpoint holds, if the next one would otherwise need a further slot."""
+        held = self._slots.inventory(task)
+        if len(held) >= self._level.slots:
+            oldest = min(held, key=lambda snapshot: snapshot.boundary)
+            if oldest.boundary < self._commits.read()[0].safe:
+                self._slots.free(oldest, self._generation)
+
+    def _drop_orphans(self) -> None:
+        """Give back the slots that a recovery has left over, once commits have freed them."""
+        for task in self._found - self._snapshot_writers.keys() - {SHARED}:
+            if not self._slots.inventory(task):
+                self._found.discard(task)
+            self._slots.drop_orphans(task)
 
     def _write(self, writer: SnapshotWriter, snapshot: SnapshotId, noted: int, parts: list[Any]) -> None:
         task, boundary, generation = snapshot[:3]
@@ -232,8 +282,8 @@ class HostSnapshots:
             for key in [key for key in taken if key[0] < commit_point.safe]:
                 del taken[key]
 
-    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
-        """Return the frames of a copy: its header, then the blocks that the receiver lacks.
+    def copy_of(self, action: do.Replicate) -> copies.OutgoingCopy | None:
+        """Return a copy with the blocks that the receiver lacks.
 
         Returns None if the snapshot has been freed: the receiver then gets a later one.
         """
@@ -263,6 +313,18 @@ class HostSnapshots:
             self._taken[snapshot.task] = {snapshot[1:3]: taken}
         return taken
 
+    def _writer_of_copy(self, head: DeltaHead) -> SnapshotWriter:
+        if head.task not in self._snapshot_writers:
+            form = Form.opaque(head.form)
+            self._snapshot_writers[head.task] = SnapshotWriter(self._slots, head.task, form, reserves=False)
+        if self._is_large:
+            self._free_held_back(head.task)  # checkpoints are written from the snapshots of primaries
+        return self._snapshot_writers[head.task]
+
+    def begin_copy(self, head: DeltaHead) -> Landing | None:
+        """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
+        return self._writer_of_copy(head).begin_copy(head, self._generation, self._level.slots)
+
     def store(self, copy: copies.ArrivedCopy) -> bool:
         """Write a copy that has arrived into a slot of this rank.
 
@@ -274,16 +336,14 @@ class HostSnapshots:
             The generation is over.
         """
         snapshot = copy.snapshot
-        if snapshot.task not in self._snapshot_writers:
-            form = Form.opaque(copy.head.form)
-            self._snapshot_writers[snapshot.task] = SnapshotWriter(self._slots, snapshot.task, form, at_once=False)
-        writer = self._snapshot_writers[snapshot.task]
+        writer = self._writer_of_copy(copy.head)
         self._copy_writers[snapshot.task] = writer.writer
-        stored = writer.apply(copy.head, copy.blocks, self._generation)
+        stored = writer.apply(copy.head, copy.blocks, self._generation, copy.landing)
         if stored in (Refusal.NO_BASE, Refusal.DAMAGED):
             return False
         if not isinstance(stored, Refusal):
-            writer.prepare(None)
+            if not self._is_large:
+                writer.prepare(None)
         elif stored is not Refusal.HELD:
             what = f"the copy of snapshot {snapshot.boundary} of task {snapshot.task} was not stored"
             raise self._refused(stored, what)

@@ -33,7 +33,7 @@ from taskgraph.protocol.messages import (
     Topic,
 )
 from taskgraph.protocol.replication import arrived
-from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan, Vote
+from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.protocol.strides import may_finish
 
 _NOTED, _UP, _DOWN = range(3)
@@ -195,7 +195,9 @@ class FastMember(Member):
         """The boundaries with a snapshot. Any thread may read it."""
         # The attribute is read only once, because the main thread may set it to None while another thread is here.
         fast, plan = self.fast_commit, super().plan
-        return plan if fast is None or plan.every else SnapshotPlan(None, fast.chosen, self._choices + fast.choices)
+        if fast is None or plan.every:
+            return plan
+        return SnapshotPlan(None, fast.chosen, self._choices + fast.choices, plan.slots)
 
     @property
     def saves_next(self) -> bool:
@@ -306,6 +308,14 @@ class FastMember(Member):
             self._catch_up(self.fast_commit)
         return super().copy_arrived(source, snapshot, base, commit_point, held)
 
+    def copy_announced(self, commit_point: CommitPoint) -> RankActions:
+        """Handle the commit that goes ahead of a long copy."""
+        if self.takes_at_once(commit_point):
+            return NOTHING
+        if self.fast_commit is not None:
+            self._catch_up(self.fast_commit)
+        return super().copy_announced(commit_point)
+
     def takes_at_once(self, commit_point: CommitPoint) -> bool:
         """Return True if a copy that came with `commit_point` only needs storing."""
         return self.fast_commit is not None and commit_point.safe <= self.fast_commit.safe
@@ -381,7 +391,7 @@ class FastMember(Member):
             has_tasks=bool(self._tasks),
             epochs=self._epochs,
             every=progress.plan.every,
-            slots=SLOTS,
+            slots=progress.plan.slots,
             committed=self.boundary,
             safe=progress.safe,
             committed_called=progress.committed_called,

@@ -47,7 +47,7 @@ from taskgraph.protocol.messages import (
     Topic,
 )
 from taskgraph.protocol.replication import OwnSnapshots, Sending, arrived
-from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
+from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan, Vote
 from taskgraph.protocol.strides import UNBOUNDED, Strides, may_finish
 
 
@@ -290,7 +290,7 @@ class Member:
         return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
 
     def restored(
-        self, committed_called: Mapping[TaskId, Epoch], replicated: Collection[ReplicatedId] = ()
+        self, committed_called: Mapping[TaskId, Epoch], replicated: Collection[ReplicatedId] = (), slots: int = SLOTS
     ) -> RankActions:
         """Continue after `Restore`.
 
@@ -300,8 +300,12 @@ class Member:
             By task, the first epoch for which ``committed`` was not called, as the restored snapshots record it.
         replicated
             The replicated objects of these tasks.
+        slots
+            See `SnapshotPlan`.
         """
         assert self.decision is not None
+        self._snapshots.slots = slots
+        self._progress.plan = self._progress.plan._replace(slots=slots)
         for task in self._tasks:
             self._callbacks.restored(
                 task, committed_called.get(task, self.decision.committed_called), self._progress.safe
@@ -600,14 +604,24 @@ class Member:
         """
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
+        actions = self._act_on(commit_point)
+        actions.append(arrived(source, snapshot, base, held))
+        return self._continue(actions)
+
+    def copy_announced(self, commit_point: CommitPoint) -> RankActions:
+        """Handle the commit that goes ahead of a long copy, so that the copy finds its slot free."""
+        if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
+            return NOTHING
+        return self._continue(self._act_on(commit_point))
+
+    def _act_on(self, commit_point: CommitPoint) -> list[RankAction]:
         actions: list[RankAction] = []
 
         # The copy comes straight from the primary and may overtake the commit, which travels down the tree. Without
         # that commit, this host might still hold the old snapshot whose slot the copy needs.
         if commit_point.safe > self._progress.safe or not self._progress.acted:
             self._progress.advance(commit_point.safe, commit_point.committed_called, actions)
-        actions.append(arrived(source, snapshot, base, held))
-        return self._continue(actions)
+        return actions
 
     def stored(self, source: Rank, snapshot: SnapshotId) -> RankActions:
         """Continue after `Store`: acknowledge the copy. Only now may it count toward a safe boundary."""

@@ -75,6 +75,12 @@ class Topic(IntEnum):
     """To all neighbors in the tree: a rank has finished an epoch of a long stride (`engine.worker.long_strides`)."""
     DESCRIPTIONS = 23
     """To a backup: what a checkpoint says of some tasks beyond their snapshots (`checkpoints.descriptions`)."""
+    SIZES = 24
+    """To the parent: the sizes of the tasks of a subtree, and the room of its hosts (`engine.worker.census`)."""
+    LEVEL = 25
+    """To the children: how this generation keeps its snapshots (`memory.Level`)."""
+    COPY_AHEAD = 26
+    """To a backup: the header of a long copy, whose blocks follow (`snapshots.long_copies`)."""
     REPLICATES = 30
     """Along the commit tree to a neighbor among the ranks with a replicated object: it must have that (`agreement`)."""
     DIGESTS = 31

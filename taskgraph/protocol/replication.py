@@ -29,9 +29,9 @@ def due(boundary: Epoch, plan: SnapshotPlan, tasks: tuple[TaskId, ...]) -> tuple
     return tasks if plan.is_due(boundary) else ()
 
 
-def has_room(kept: int) -> bool:
+def has_room(kept: int, slots: int) -> bool:
     """Return True if a primary that keeps `kept` snapshots may take another. If not, it waits for a commit."""
-    return kept < SLOTS
+    return kept < slots
 
 
 KeptSnapshots = Mapping[tuple[TaskId, Epoch], SnapshotId]
@@ -236,6 +236,8 @@ class OwnSnapshots:
     ----------
     restore
         The action that enters the generation.
+    slots
+        See `SnapshotPlan`.
     """
 
     def __init__(
@@ -244,6 +246,7 @@ class OwnSnapshots:
         self.tasks = decision.layout.primaries_of(rank)
         self._replication = Replication(decision, host, self.tasks)
         self._boundary = decision.boundary
+        self.slots = SLOTS
         valid = valid_of(self.tasks, held, history)
         self.restore = to_restore(decision, rank, valid)
         self._kept: dict[Epoch, dict[TaskId, SnapshotId]] = {}
@@ -264,7 +267,7 @@ class OwnSnapshots:
     @property
     def can_begin(self) -> bool:
         """Whether a snapshot is due and has a free slot."""
-        return bool(self._pending) and has_room(len(self._kept))
+        return bool(self._pending) and has_room(len(self._kept), self.slots)
 
     @property
     def saved(self) -> Epoch:

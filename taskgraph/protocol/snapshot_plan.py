@@ -15,6 +15,8 @@ from taskgraph.ids import Epoch
 
 SLOTS = 3
 """The most snapshots of a task that a host keeps, the safe one included."""
+FEW_SLOTS = 2
+"""The same for a large state. The third slot only lets a rank save again before its last snapshot is safe."""
 
 REMEMBERED = SLOTS + 1
 """So many chosen boundaries can lie above the safe one: a rank that waits for a slot still contributes."""
@@ -47,12 +49,12 @@ def first_chosen(safe: Epoch, boundary: Epoch) -> tuple[Epoch, ...]:
     return tuple(range(min(boundary, max(safe, boundary + AHEAD - SLOTS)), boundary + AHEAD))
 
 
-def fills_slots(chosen: Sequence[Epoch], safe: Epoch, committed: Epoch) -> bool:
+def fills_slots(chosen: Sequence[Epoch], safe: Epoch, committed: Epoch, slots: int) -> bool:
     """Return True if the snapshots from `safe` to `committed` take all slots.
 
     It does not matter whether the next boundary is chosen. The job may end there, and then needs a snapshot too.
     """
-    return 1 + sum(safe < boundary <= committed for boundary in chosen) >= SLOTS
+    return 1 + sum(safe < boundary <= committed for boundary in chosen) >= slots
 
 
 class SnapshotPlan(NamedTuple):
@@ -66,11 +68,14 @@ class SnapshotPlan(NamedTuple):
         The newest boundaries that they have chosen, ascending.
     choices
         How many they have chosen, in all generations.
+    slots
+        The most snapshots of a task that a host keeps in this generation. All ranks must agree on it.
     """
 
     every: int | None
     chosen: tuple[Epoch, ...] = ()
     choices: int = 0
+    slots: int = SLOTS
 
     def resumed(self, safe: Epoch, boundary: Epoch) -> SnapshotPlan:
         """Return the plan of a generation that resumes at `boundary`."""
@@ -80,7 +85,7 @@ class SnapshotPlan(NamedTuple):
         """Return the plan after a commit, given the highest vote of all ranks on the boundary of the next commit."""
         if self.every or vote % 2:
             return self
-        return SnapshotPlan(None, (*self.chosen, boundary)[-REMEMBERED:], self.choices + 1)
+        return SnapshotPlan(None, (*self.chosen, boundary)[-REMEMBERED:], self.choices + 1, self.slots)
 
     def is_due(self, boundary: Epoch) -> bool:
         """Return True if a boundary has a snapshot."""
@@ -107,5 +112,5 @@ class SnapshotPlan(NamedTuple):
     def may_lack_slot(self, safe: Epoch, committed: Epoch) -> bool:
         """Return True if a rank may lack a free slot at the boundary after `committed`. No rank can be further."""
         if self.every:
-            return committed - safe >= (SLOTS - 1) * self.every
-        return fills_slots(self.chosen, safe, committed)
+            return committed - safe >= (self.slots - 1) * self.every
+        return fills_slots(self.chosen, safe, committed, self.slots)

@@ -262,6 +262,10 @@ class BackgroundThreads:
         if self._site.attempt is not None and self._recovers_in_place:
             self._site.attempt.expects_result()
 
+    def unwritten_checkpoint(self) -> Epoch | None:
+        """Return the boundary whose checkpoint files this rank has yet to write, or None."""
+        return None if self._checkpointing is None else self._checkpointing.unwritten()
+
     def save_before_error(self, ending: Ending, generation: Generation) -> str:
         """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
         if self._checkpointing is None or not self.sidecar.has_etcd:

@@ -67,6 +67,7 @@ class RankControl(Control):
         # These are called in each epoch, where a further call would count.
         self.begins = admission.begins  # type: ignore[method-assign]
         self.needs_boundary = admission.needs_boundary  # type: ignore[method-assign]
+        self.unwritten_checkpoint = background.unwritten_checkpoint  # type: ignore[method-assign]
         self.wants_snapshot = admission.gate.wants  # type: ignore[method-assign]
 
     @property

@@ -40,6 +40,7 @@ from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Host, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
+from taskgraph.protocol.memory import Room
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.protocol.strides import stride_length
@@ -76,6 +77,7 @@ from taskgraph.rank.warning_claims import WarningClaims
 from taskgraph.resume.program_files import list_changes, program_files
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
+from taskgraph.snapshots.slot_space import room_of_host
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import (
     hidden_from_children,
@@ -307,6 +309,9 @@ def _run(
             if site.rank == ROOT:
                 observer.resumes(name, resume_point.where(config.checkpoint))
 
+        # No rank builds a task before the collectives that follow, so all measure the same room.
+        room = room_of_host(directory.slots, len(site.local), site.ranks_here)
+
         # After a relaunch, a task may be placed on another host than the one that holds its snapshot.
         decision, handed_over = hand_over(communicator, resume_point.decision, directory)
         decision = replace(decision, weights=placed.weights) if placed.weights else decision
@@ -345,7 +350,7 @@ def _run(
         )
         with background, closing(board):
             worker, control = _worker(
-                definition, observer, communicator, site, decision, background, shared, files, gate, handed_over
+                definition, observer, communicator, site, decision, background, shared, files, gate, handed_over, room
             )
             gate.plan = worker.plan
             background.watching.start(worker)
@@ -402,6 +407,7 @@ def _worker(
     files: TaskFiles | None,
     gate: Gate,
     handed_over: dict[TaskId, HandedOver],
+    room: Room,
 ) -> tuple[Worker, RankControl]:
     status_line = shared.rank_status.buffer(site.index).cast("q")
 
@@ -457,7 +463,7 @@ def _worker(
     )
     if files is not None:
         files.handed_over = handed_over
-    snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files)
+    snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files, room)
     worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control, handed_over)
     return worker, control
 

@@ -10,11 +10,13 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from taskgraph._native.slotwriter import MAX_FRAMES
 from taskgraph.ids import Epoch
 from taskgraph.protocol.inventory import NO_END, CommitPoint, SnapshotId
 from taskgraph.protocol.shared_pieces import Digest, PieceList
 from taskgraph.snapshots.notes import exit_status_of, has_references
 from taskgraph.snapshots.slot_delta import Delta, DeltaHead
+from taskgraph.snapshots.snapshot_writer import Landing
 
 _COMMIT_POINT = struct.Struct("<5q")
 _PIECES = b"tgpieces"
@@ -38,6 +40,8 @@ class ArrivedCopy(NamedTuple):
         The data to write.
     pieces
         The pieces of shared state that the snapshot refers to.
+    landing
+        The slot in which the blocks lie already, or None.
     """
 
     snapshot: SnapshotId
@@ -46,12 +50,32 @@ class ArrivedCopy(NamedTuple):
     head: DeltaHead
     blocks: Sequence[Any]
     pieces: tuple[Digest, ...] = ()
+    landing: Landing | None = None
 
 
-def encode_copy(delta: Delta, commit_point: CommitPoint, pieces: tuple[Digest, ...] = ()) -> list[Any]:
-    """Return the frames of the message."""
-    frames = [_COMMIT_POINT.pack(*commit_point) + delta.head.encode(), *delta.frames]
-    return [*frames, PieceList(delta.head.boundary, pieces).encode()] if pieces else frames
+class OutgoingCopy(NamedTuple):
+    """A copy to send: the commit and the header, a frame for each run of blocks, and any list of pieces."""
+
+    lead: bytes
+    blocks: Sequence[memoryview]
+    pieces: Sequence[bytes]
+
+    def frames(self) -> list[Any]:
+        """Return the frames of one message with all of it."""
+        blocks = [b"".join(self.blocks)] if len(self.blocks) > MAX_FRAMES else self.blocks
+        return [self.lead, *blocks, *self.pieces]
+
+
+def encode_copy(delta: Delta, commit_point: CommitPoint, pieces: tuple[Digest, ...] = ()) -> OutgoingCopy:
+    """Return the copy of a snapshot."""
+    listed = [PieceList(delta.head.boundary, pieces).encode()] if pieces else []
+    return OutgoingCopy(_COMMIT_POINT.pack(*commit_point) + delta.head.encode(), delta.frames, listed)
+
+
+def decode_lead(lead: bytes) -> tuple[CommitPoint, DeltaHead]:
+    """Read the first frame of a copy. Raises ValueError if it is something else."""
+    head = DeltaHead.decode(lead[_COMMIT_POINT.size :])
+    return CommitPoint(*_COMMIT_POINT.unpack_from(lead)), head
 
 
 def decode_copy(frames: Sequence[Any]) -> ArrivedCopy:
@@ -62,13 +86,12 @@ def decode_copy(frames: Sequence[Any]) -> ArrivedCopy:
     ValueError
         The frames are not a copy.
     """
-    lead = bytes(frames[0])
-    head = DeltaHead.decode(lead[_COMMIT_POINT.size :])
+    commit_point, head = decode_lead(bytes(frames[0]))
     pieces = PieceList.decode(bytes(frames[-1])).digests if has_references(head.note) else ()
     return ArrivedCopy(
         SnapshotId(head.task, head.boundary, head.generation, exit_status_of(head.note)),
         None if head.base is None else SnapshotId(head.task, head.base.boundary, head.base.generation, NO_END),
-        CommitPoint(*_COMMIT_POINT.unpack_from(lead)),
+        commit_point,
         head,
         frames[1 : -1 if pieces else None],
         pieces,

@@ -258,14 +258,14 @@ class Packs:
 
     # ---- memory in advance ----
 
-    def reserve(self, lengths: Sequence[int], generation: Generation) -> None:
-        """Make sure that the host has all slots for packs with pieces of these lengths."""
+    def reserve(self, lengths: Sequence[int], generation: Generation, count: int) -> None:
+        """Make sure that the host has so many slots for packs with pieces of these lengths."""
         self._table.frees_shared = True
         size = _size_of_pack(lengths)
         if size not in self._reserved:
             with self._lock(generation):
                 rooms = [room for room, _, _ in self._free()] + [pack.size for pack in self._slots.inventory(SHARED)]
-                for _ in range(self.host.room - sum(_suits(room, size) for room in rooms)):
+                for _ in range(count - sum(_suits(room, size) for room in rooms)):
                     self._add_free(size)
             self._reserved.add(size)
 

@@ -95,6 +95,19 @@ class Replica:
         """The size of the state, as it was last saved."""
         return sum(self.sizes().values())
 
+    def measure(self) -> tuple[int, int, int]:
+        """Return the bytes of the state that only this task has, that is declared as shared, and that is replicated.
+
+        This may call user code, because the size of an object is known only once it has been saved.
+        """
+        if self.has_only_arrays and not self.framework.shared:
+            return sum(array.nbytes for array in self.arrays), 0, 0
+        sizes = list(map(size_of_part, self.parts()))
+        states = self.framework.replicated_states.values()
+        replicated = sum(size_of_part(part) for state in states for part in state.save().parts)
+        shared = sum(sizes[at] for at in self.shared_parts)
+        return sum(sizes) - shared, max(shared - replicated, 0), replicated
+
     def sizes(self) -> dict[str, int]:
         """Return the size of each protected value, as it was last saved."""
         sizes: dict[str, int] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -76,7 +77,7 @@ class RestoreSource(Protocol):
         """Return True if a generation may still change anything on this host."""
 
     def declare(self, replica: Replica) -> None:
-        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+        """Take note of a task that has been built."""
 
     def release(self, task: TaskId) -> None:
         """Give up the memory for the snapshots of a task, of which this rank is no replica any more."""
@@ -151,6 +152,7 @@ class Replicas:
         self._unbuilt: dict[TaskId, int] = {}  # with the size of the last copy
         self.unbuilt_bytes = 0
         self._generation: Generation = 0
+        self._is_large = False
         self._tasks: list[Task] = []
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
@@ -171,10 +173,17 @@ class Replicas:
     def __getitem__(self, task: TaskId) -> Replica:
         return self._all[task]
 
-    def adopt(self, restore: Restore, generation: Generation, snapshots: RestoreSource) -> dict[TaskId, Epoch]:
+    def adopt(
+        self, restore: Restore, generation: Generation, snapshots: RestoreSource, is_large: Callable[[], bool] = bool
+    ) -> dict[TaskId, Epoch]:
         """Adopt the layout of a generation.
 
         Restores or rebuilds the tasks that this rank runs, prepares those that it backs up, and drops all others.
+
+        Parameters
+        ----------
+        is_large
+            Called once the primaries are restored. Returns whether the state of the job is large.
 
         Returns
         -------
@@ -186,7 +195,7 @@ class Replicas:
         self._generation = generation
         self.shutdowns.adopt(restore.boundary, {snapshot.task for snapshot in restore.snapshots})
         before = self.replicated.adopt(restore, self._kept(restore, snapshots))
-        self._all, self.primaries = {}, []
+        self._forget_tasks(before)
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
             replica = before.get(snapshot.task)
@@ -211,6 +220,7 @@ class Replicas:
                 self._runner.caller = None
                 committed_called[task] = handed.committed_called
             self._promote(replica, restore.boundary, generation)
+        self._is_large = is_large()
         self._adopt_backups(restore.backups, before, snapshots)
         self._handed_over.clear()
         for task, late in self.shutdowns.late.items():
@@ -219,6 +229,14 @@ class Replicas:
         if self._audit is not None:
             self.next_audit = self._audit.begin(self.primaries, restore.boundary)
         return committed_called
+
+    def _forget_tasks(self, kept: Mapping[TaskId, Replica]) -> None:
+        """Drop all references to the tasks. Those that are not kept free their memory before others are built."""
+        has_garbage = self._is_large and len(kept) < len(self._all)
+        self._all, self.primaries = {}, []
+        self._tasks, self._contexts, self.bindings, self._with_calls = [], [], [], set()
+        if has_garbage:
+            gc.collect()  # a task and its context refer to each other
 
     def _adopt_backups(
         self, tasks: Sequence[TaskId], built: Mapping[TaskId, Replica], snapshots: RestoreSource
@@ -252,7 +270,9 @@ class Replicas:
         if self._user_tasks is None:
             return False
         config = self._definition.config
-        is_lazy = self._user_tasks.uses_devices() if config.lazy_backups is None else config.lazy_backups
+        is_lazy = config.lazy_backups
+        if is_lazy is None:
+            is_lazy = self._is_large or self._user_tasks.uses_devices()
         if not (self._generation or is_lazy):
             return False
         # The builder may be as slow as `init`, so it is not asked if the classes of the program's tasks tell.
@@ -341,7 +361,7 @@ class Replicas:
             self._call(replica, replica.task.became_primary)
 
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
-        """Build a task and run its `init`, and reserve memory for its snapshots."""
+        """Build a task and run its `init`, and declare it to the snapshots."""
         build = partial(self._build, task_id, is_primary)
         replica = self._attempt(task_id, build if self._audit is None else partial(self._audit.build, build), snapshots)
         self._runner.caller = task_id

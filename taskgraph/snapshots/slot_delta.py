@@ -7,7 +7,6 @@ from typing import NamedTuple, TypeAlias
 
 from taskgraph._native import deltahead
 from taskgraph._native.blocks import Blocks
-from taskgraph._native.slotwriter import MAX_FRAMES
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.snapshots.slot_file import StoredSnapshot
 from taskgraph.snapshots.slots import SlotDir
@@ -43,6 +42,10 @@ class DeltaHead(NamedTuple):
     nbytes: int
     """Total size of all frames."""
 
+    def lengths_of_runs(self) -> list[int]:
+        """Return the number of bytes in each run."""
+        return [min(count * self.block, self.lengths[part] - first * self.block) for part, first, count in self.runs]
+
     def encode(self) -> bytes:
         """Return the header."""
         return deltahead.encode(*self)
@@ -75,8 +78,6 @@ def delta(blocks: Blocks, held: StoredSnapshot, runs: Sequence[Run], base: Store
     """Return the message that sends these runs of blocks of a snapshot in a mapped slot."""
     frames = blocks.frames(runs)
     nbytes = sum(map(len, frames))
-    if len(frames) > MAX_FRAMES:
-        frames = [memoryview(b"".join(frames))]
     head = DeltaHead(
         held.task, held.boundary, held.generation, held.note, held.form, held.checksum, blocks.block, blocks.lengths,
         base and Base(base.boundary, base.generation, base.checksum), tuple(runs), nbytes,

@@ -18,6 +18,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from taskgraph import spelling
 from taskgraph._native.mapped_file import MappedFile
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -255,10 +256,10 @@ def free_bytes(directory: Path) -> int:
     return space.f_bavail * space.f_frsize
 
 
-def no_room(directory: Path, size: int, why: str) -> UsageError:
-    """Return the error for a slot of `size` bytes that does not fit."""
+def no_room(directory: Path, nbytes: int, why: str) -> UsageError:
+    """Return the error for slots of `nbytes` bytes in all that do not fit."""
     return UsageError(
-        f"no room for a snapshot of protected state: it needs {size} bytes, but {directory} has only "
-        f"{free_bytes(directory)} left ({why}). Enlarge it (mount -o remount,size=, docker --shm-size=), protect less "
-        "state, or run fewer ranks on this host"
+        f"no room for a snapshot of protected state: {spelling.size(nbytes)} more are needed ({why}), but {directory} "
+        f"has only {spelling.size(free_bytes(directory))} left. Enlarge it (mount -o remount,size=, docker "
+        "--shm-size=), protect less state, or run fewer ranks on this host"
     )

@@ -79,20 +79,9 @@ class _Coming(NamedTuple):
 
 
 class SlotPool:
-    """Allocates, enlarges and releases the slots of one task: its `SnapshotMemory`. One thread at a time may use it.
+    """Allocates, enlarges and releases the slots of one task: its `SnapshotMemory`. One thread at a time may use it."""
 
-    Parameters
-    ----------
-    at_once
-        Allocate all slots now.
-
-    Raises
-    ------
-    UsageError
-        The host's shared memory has no room for all slots of the task. Then none remains allocated.
-    """
-
-    def __init__(self, slots: SlotDir, task: TaskId, form: Form, block: int, *, at_once: bool = True) -> None:
+    def __init__(self, slots: SlotDir, task: TaskId, form: Form, block: int) -> None:
         self._slots = slots
         self._table = slots.table
         self._task = task
@@ -102,23 +91,30 @@ class SlotPool:
         self._coming: _Coming | None = None
         self._newest: tuple[int, dict[int, int]] = -1, {}
         self._had_surplus = False
+
+    def reserve(self, count: int, *, at_once: bool = True) -> None:
+        """Make sure that the host has so many slots of the task or, without `at_once`, room for them.
+
+        Complete snapshots of dead processes count, because their slots can be taken over once they are free.
+
+        Raises
+        ------
+        UsageError
+            The host's shared memory has no room for them. Then none remains allocated.
+        """
         try:
-            self._reserve(at_once)
+            self._reserve(count, at_once)
         except UsageError:
             self.close()
             raise
 
-    def _reserve(self, at_once: bool) -> None:
-        """Make sure that the host has all slots of the task, or room for them.
-
-        Complete snapshots of dead processes count, because their slots can be taken over once they are free.
-        """
+    def _reserve(self, count: int, at_once: bool) -> None:
         self._adopt()
         coming = [one for one in self._slots.inventory(self._task) if self._slots.is_gone(self._table.owner(one.slot))]
-        missing = self._slots.room - len(self.own) - len(coming)
+        missing = count - len(self.own) - len(coming)
         size = Blocks.size(self._block, self._rooms)
         if missing > 0 and missing * size > free_bytes(self._slots.path):
-            raise no_room(self._slots.path, size, f"{missing} such slots are needed")
+            raise no_room(self._slots.path, missing * size, f"for {missing} snapshots of task {self._task}")
         if at_once:
             for _ in range(missing):
                 self._add()
@@ -153,6 +149,7 @@ class SlotPool:
         try:
             memory = self._memory(index)
             if memory.size < size:
+                self._place(index, SlotMemory(0, 0, 0))  # first, so that the host never needs both
                 memory, warm = self._place(index, self._slots.files.allocate(size)), 0
             mapped = self._slots.files.map(memory)
             if warm < size:
@@ -211,6 +208,11 @@ class SlotPool:
         self._adopt()
         free = self._free()
         return (free[-1], self._take(free[-1]).warm) if free else (self._new(), 0)
+
+    def abandon(self, index: int) -> None:
+        """Give back a slot that was begun and not completed, and its memory."""
+        if self.own.pop(index, None) is not None:
+            self._slots.drop(index)
 
     # ---- for a large state ----
 

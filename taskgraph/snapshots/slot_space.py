@@ -8,6 +8,7 @@ from pathlib import Path
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.protocol.memory import Room
 from taskgraph.snapshots.slot_file import free_bytes
 from taskgraph.spelling import size
 from taskgraph.system.files import write_atomically
@@ -17,6 +18,19 @@ _ELSE = (
     "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or exclude data that the program can "
     "recompute (tg.scratch)"
 )
+
+_PER_RANK, _USABLE = 24 << 20, 0.97
+"""What a rank allocates for itself once it runs, in bytes, and the share of the memory that the kernel leaves."""
+
+
+def room_of_host(directory: Path, ranks: int, ranks_of_machine: int) -> Room:
+    """Return the room that a host with so many ranks has for its tasks. Call this before any of them is built.
+
+    Slots that an earlier attempt has left count as room. Hosts on one machine get shares by their numbers of ranks.
+    """
+    used, shares_memory, share = _used(directory), _is_in_memory(directory), ranks / ranks_of_machine
+    memory = int(_USABLE * share * available_memory()) + used * shares_memory - ranks * _PER_RANK
+    return Room(memory, int(share * free_bytes(directory)) + used, shares_memory)
 
 
 def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:

@@ -250,6 +250,12 @@ class SlotDir:
             self.files.release(memory)
         self.table.give_back(index, self.table.look(index)[2])
 
+    def drop_orphans(self, task: TaskId) -> None:
+        """Give back the memory of a task's free slots that no process writes to any more."""
+        for index, cycle, owner in self.table.others(task):
+            if self.is_gone(owner) and self.table.take(index, cycle, self.owner):
+                self.drop(index)
+
 
 def owner_word(process: Process) -> int:
     """Encode a process in 64 bits. A pid has at most 22 bits, and a start time less than 42."""

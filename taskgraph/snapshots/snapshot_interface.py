@@ -12,17 +12,28 @@ from taskgraph.protocol import messages as do
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.protocol.memory import Level, Room
 from taskgraph.protocol.shared_pieces import Digest
-from taskgraph.snapshots.copies import ArrivedCopy
+from taskgraph.snapshots.copies import ArrivedCopy, OutgoingCopy
 from taskgraph.snapshots.notes import END_BITS
 from taskgraph.snapshots.pieces import StoredPiece
 from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import Replicas
+from taskgraph.snapshots.slot_delta import DeltaHead
+from taskgraph.snapshots.snapshot_writer import Landing
 from taskgraph.system.transport import Transport
 
 
 class SnapshotStore(Protocol):
-    """The complete snapshots in the shared memory of the host, and the record of commits."""
+    """The complete snapshots in the shared memory of the host, and the record of commits.
+
+    Attributes
+    ----------
+    room
+        The room of the host. None: it is not known, or snapshots take none.
+    """
+
+    room: Room | None
 
     def admits(self, generation: Generation) -> bool:
         """Return True if a generation may still change anything on this host."""
@@ -34,7 +45,10 @@ class SnapshotStore(Protocol):
         """Return the complete snapshots of a task on this host, without requested exit statuses."""
 
     def declare(self, replica: Replica) -> None:
-        """Reserve memory for the snapshots of a task. Raises UsageError if there is too little."""
+        """Take note of a task that has been built."""
+
+    def reserve(self, level: Level) -> None:
+        """Reserve memory for the snapshots of the tasks declared since. Raises UsageError if there is too little."""
 
     def describe(self, tasks: Iterable[TaskId]) -> bytes:
         """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
@@ -92,8 +106,11 @@ class SnapshotStore(Protocol):
     def record(self, commit_point: CommitPoint) -> None:
         """Record a commit, and free the snapshots below its safe boundary."""
 
-    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
-        """Return the frames of a copy: its header, and the blocks that the receiver lacks. None: it was freed."""
+    def copy_of(self, action: do.Replicate) -> OutgoingCopy | None:
+        """Return a copy with the blocks that the receiver lacks. None: the snapshot was freed."""
+
+    def begin_copy(self, head: DeltaHead) -> Landing | None:
+        """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
 
     def store(self, copy: ArrivedCopy) -> bool:
         """Write a copy that has arrived into a slot of this rank. Return False if it could not be completed."""
@@ -111,6 +128,8 @@ class SnapshotStore(Protocol):
 class NoSnapshots:
     """The `SnapshotStore` of a job in one process: it takes no snapshots, as they would be lost with the process."""
 
+    room: Room | None = None
+
     def admits(self, generation: Generation) -> bool:
         """Return True."""
         return True
@@ -126,6 +145,9 @@ class NoSnapshots:
     def declare(self, replica: Replica) -> None:
         """Check that the task's state can be saved, so that the program also works in a job of several processes."""
         replica.parts()
+
+    def reserve(self, level: Level) -> None:
+        """Do nothing."""
 
     def describe(self, tasks: Iterable[TaskId]) -> bytes:
         """Return nothing."""
@@ -169,9 +191,13 @@ class NoSnapshots:
     def record(self, commit_point: CommitPoint) -> None:
         """Do nothing."""
 
-    def copy_frames(self, action: do.Replicate) -> list[Any] | None:
+    def copy_of(self, action: do.Replicate) -> OutgoingCopy | None:
         """Never called: all ranks share one host."""
         raise AssertionError(action)
+
+    def begin_copy(self, head: DeltaHead) -> Landing | None:
+        """Never called: no copies are sent."""
+        raise AssertionError(head)
 
     def store(self, copy: ArrivedCopy) -> bool:
         """Never called: no copies are sent."""

@@ -34,6 +34,28 @@ class Draft(NamedTuple):
     lengths: tuple[int, ...]
 
 
+class Landing:
+    """A slot into which a copy is being received.
+
+    Attributes
+    ----------
+    frames
+        The memory for each run of blocks.
+    is_open
+        Whether the slot is neither complete nor given up.
+    """
+
+    def __init__(self, pool: SlotPool, index: int, cycle: int, frames: list[memoryview]) -> None:
+        self._pool, self.index, self.cycle, self.frames = pool, index, cycle, frames
+        self.is_open = True
+
+    def give_up(self) -> None:
+        """Give the slot back, unless it is complete. It cannot be used again, because MPI may still write to it."""
+        if self.is_open:
+            self.is_open = False
+            self._pool.abandon(self.index)
+
+
 class SnapshotWriter:
     """Writes the snapshots of one task on this host. Only one thread may use it.
 
@@ -47,8 +69,8 @@ class SnapshotWriter:
         The form of its protected state.
     block
         Bytes of a block: a multiple of 1024, and the same on all hosts.
-    at_once
-        Allocate all slots now, not when they are first written.
+    reserves
+        Allocate all slots now. Otherwise `SlotPool.reserve` does, or they are allocated when they are first written.
 
     Raises
     ------
@@ -56,13 +78,15 @@ class SnapshotWriter:
         The host's shared memory has no room for all slots of the task.
     """
 
-    def __init__(self, slots: SlotDir, task: TaskId, form: Form, *, block: int = BLOCK, at_once: bool = True) -> None:
+    def __init__(self, slots: SlotDir, task: TaskId, form: Form, *, block: int = BLOCK, reserves: bool = True) -> None:
         self._slots = slots
         self._table = slots.table
         self.task = task
         self.form = form
         self._block = block
-        self.pool = SlotPool(slots, task, form, block, at_once=at_once)
+        self.pool = SlotPool(slots, task, form, block)
+        if reserves:
+            self.pool.reserve(slots.room)
         self._version = 0
         self.writer = SlotWriter(self._table, task, form.digest, slots.room)
         self._newest: StoredSnapshot | None = None
@@ -182,7 +206,25 @@ class SnapshotWriter:
             blocks.parts, blocks.block, blocks.describe(),
         )  # fmt: skip
 
-    def apply(self, head: DeltaHead, frames: Iterable[Any], generation: Generation) -> StoredSnapshot | Refusal:
+    def _accepts(self, head: DeltaHead) -> bool:
+        return head.form == self.form.digest and self.form.accepts(head.lengths) and head.block == self._block
+
+    def begin_copy(self, head: DeltaHead, generation: Generation, slots: int) -> Landing | None:
+        """Begin a slot to receive a copy into. Return None if the host has it already, or has `slots` snapshots."""
+        if not self._accepts(head) or self._table.refuses(self.task, head.boundary, head.generation, slots, generation):
+            return None
+        self._catch_up()
+        self.writer.forget()
+        index = self.pool.ready(head.lengths)
+        if (cycle := self._table.begin(index, generation)) < 0:
+            return None
+        blocks = self.pool.own[index].blocks
+        blocks.places(head.lengths)
+        return Landing(self.pool, index, cycle, blocks.frames(head.runs))
+
+    def apply(
+        self, head: DeltaHead, frames: Iterable[Any], generation: Generation, landing: Landing | None = None
+    ) -> StoredSnapshot | Refusal:
         """Complete a snapshot that another host sent, in a slot of this host.
 
         Parameters
@@ -191,6 +233,8 @@ class SnapshotWriter:
             The message as it was sent. The frames may be split at any byte.
         generation
             The current generation. Snapshots that refill a new backup may be of older ones.
+        landing
+            The result of `begin_copy`, if the frames were received into it. After a refusal, give it up.
 
         Returns
         -------
@@ -203,7 +247,7 @@ class SnapshotWriter:
         UsageError
             Byte strings have grown, and there is not enough space.
         """
-        if head.form != self.form.digest or not self.form.accepts(head.lengths) or head.block != self._block:
+        if not self._accepts(head):
             return Refusal.OTHER_FORM
         self._catch_up()
         base = old = None
@@ -220,17 +264,27 @@ class SnapshotWriter:
             trace.reached("replicate.filled")
             return applied and blocks.checksum(head.form) == head.checksum
 
-        done = self._put(draft, generation, base, old, fill)
-        return done if isinstance(done, Refusal) else done.held
+        done = self._put(draft, generation, base, old, fill, landing)
+        if isinstance(done, Refusal):
+            return done
+        if landing is not None:
+            landing.is_open = False
+        return done.held
 
     def _put(
-        self, draft: Draft, generation: Generation, base: StoredSnapshot | None, old: Blocks | None, fill: _Fill
+        self,
+        draft: Draft,
+        generation: Generation,
+        base: StoredSnapshot | None,
+        old: Blocks | None,
+        fill: _Fill,
+        landing: Landing | None = None,
     ) -> WrittenSnapshot | Refusal:
-        """Reserve a slot, fill it, and mark it complete."""
+        """Reserve a slot unless a copy has landed in one, fill it, and mark it complete."""
         table = self._table
         self.writer.forget()
         refused = table.refuses(self.task, draft.boundary, draft.generation, self._slots.room, generation)
-        cycle = native.GONE
+        index, cycle = (-1, native.GONE) if landing is None else (landing.index, landing.cycle)
         while not refused and cycle == native.GONE:
             index = self.pool.ready(draft.lengths)
             cycle = table.begin(index, generation)

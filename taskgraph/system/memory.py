@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,12 @@ def available_memory(groups: Path = Path("/proc/self/cgroup"), root: Path = Path
     """Return the free bytes of the machine, or less if a batch system or a container sets a limit."""
     of_machine = Path("/proc/meminfo").read_text(encoding="ascii").partition("MemAvailable:")[2].split()[0]
     return min([1024 * int(of_machine), *_below_limits(groups, root)])
+
+
+def private_memory() -> int:
+    """Return the resident bytes of this process that no file backs."""
+    _, resident, of_files, *_ = Path("/proc/self/statm").read_text(encoding="ascii").split()
+    return (int(resident) - int(of_files)) * mmap.PAGESIZE
 
 
 def _below_limits(groups: Path, root: Path) -> Iterator[int]:

@@ -21,6 +21,9 @@ OnLost = Callable[[Rank], None]
 OnCopy = Callable[[Rank, list[Any]], None]
 """Called as ``on_copy(source, frames)`` for a copy of a snapshot. The frames are byte arrays that the callee owns."""
 
+OnBlocks = Callable[[Rank], "list[Any] | None"]
+"""Called as ``on_blocks(source)`` for a message of `send_blocks`. Returns a byte array to receive each frame into."""
+
 
 class Handlers(NamedTuple):
     """The callbacks for messages that are not values. `pump`, `poll`, `serve` and `finish_sends` call them."""
@@ -29,6 +32,7 @@ class Handlers(NamedTuple):
     on_copy: OnCopy
     on_stray: OnStray
     on_lost: OnLost
+    on_blocks: OnBlocks = lambda source: None
 
 
 class Transport(Protocol):
@@ -74,6 +78,9 @@ class Transport(Protocol):
 
     def send_copy(self, peer: Rank, frames: list[Any]) -> object:
         """Send a copy of a snapshot. The frames are byte buffers, which must not change until they are sent."""
+
+    def send_blocks(self, peer: Rank, frames: list[Any]) -> object:
+        """Send frames into the memory that `OnBlocks` returns. They arrive before any later copy is delivered."""
 
     def finish_sends(self) -> None:
         """Wait until all arrays that were lent in this epoch have been sent. Raises EpochAborted."""

@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.protocol.memory import LARGE_STATE as LARGE_STATE
 from taskgraph.tasks.collective import checked_group
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.own_context import OutsideEpoch
@@ -25,9 +26,6 @@ Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
 
 _Object = TypeVar("_Object")
-
-LARGE_STATE = 16 << 20
-"""A loop whose state has more bytes asks its `SnapshotMemory` before each boundary."""
 
 SHORTEST_PIECE = 4096
 """Shared state with fewer bytes is saved for each task, since that costs less than to look for it."""
@@ -114,7 +112,10 @@ class Saved:
 
 
 class SnapshotMemory(Protocol):
-    """The memory for the snapshots of a task. Its methods raise `UsageError` if the host has too little."""
+    """The memory for the snapshots of a task. A loop with a large state asks it before each boundary.
+
+    Its methods raise `UsageError` if the host has too little.
+    """
 
     @property
     def is_coming(self) -> bool:

@@ -128,6 +128,10 @@ class LoopbackTransport(Pump):
         """Raise AssertionError. This is never called, because all ranks share one host."""
         raise AssertionError(peer)
 
+    def send_blocks(self, peer: Rank, frames: list[Any]) -> int:
+        """Raise AssertionError, like `send_copy`."""
+        raise AssertionError(peer)
+
     def serve(self) -> bool:
         """Deliver one message if one is waiting. Return True if there was one."""
         return bool(self.poll())

@@ -276,7 +276,7 @@ class Pair:
         self.asked.append(boundary)
         taken = self._holder.repeated(boundary, GENERATION)
         self.connections[0].send_copy(
-            1, encode_copy(taken.delta(), CommitPoint(GENERATION, boundary - 1, boundary - 1))
+            1, encode_copy(taken.delta(), CommitPoint(GENERATION, boundary - 1, boundary - 1)).frames()
         )
 
     def commit(self, at):
@@ -325,7 +325,7 @@ def test_a_copy_that_is_sent_here_is_the_one_that_the_member_orders(pair):
     pair.backup.receive_copy(0, pair.commit(1))
     pair.acknowledge()
     sent = pair.commit(3000)
-    ordered = encode_copy(pair._holder.repeated(3, GENERATION).delta(), CommitPoint(GENERATION, 1, 1))
+    ordered = encode_copy(pair._holder.repeated(3, GENERATION).delta(), CommitPoint(GENERATION, 1, 1)).frames()
     assert [bytes(frame) for frame in sent] == [bytes(frame) for frame in ordered]
     assert pair.asked == [2]
 

@@ -331,8 +331,8 @@ class Checks:
             if other.id.task == snapshot.task and self._is_true(other.id.boundary, other.id.generation)
         ]
         # A checkpoint may need one more, or have needed it until just now.
-        if len(whole) > 3 + bool(self._plan.checkpoint_every):
-            self.bad("a host keeps more than three snapshots", f"{[s.id for s in whole]} on {rank.host.name}")
+        if len(whole) > self._plan.slots + bool(self._plan.checkpoint_every):
+            self.bad("a host keeps too many snapshots", f"{[s.id for s in whole]} on {rank.host.name}")
 
     def published(self, host: Host) -> None:
         """Check the snapshots that a host publishes."""

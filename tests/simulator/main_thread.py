@@ -195,7 +195,7 @@ class MainThreads:
         world.checks.restored(rank, action.boundary)
 
         def done(rank: Rank) -> None:
-            rank.actions.extend(rank.member.restored(committed_called, self._replicas.of(rank)))
+            rank.actions.extend(rank.member.restored(committed_called, self._replicas.of(rank), world.schedule.slots))
             self._listen(rank, rank.member.contacts)
             world.happens(Moment.RESTORED, rank)
 

@@ -91,11 +91,13 @@ MUTATIONS = {
     ),
     "due": Mutation("all tasks take snapshots at the same boundaries", {replication.due: _some_tasks}, 0),
     "has_room": Mutation(
-        "a host keeps at most three snapshots of a task", {replication.has_room: lambda kept: True}, 5
+        "a host keeps no more snapshots of a task than it has slots",
+        {replication.has_room: lambda kept, slots: True},
+        5,
     ),
     "fills_slots": Mutation(
         "a rank that may lack a slot for a paced snapshot is told what is safe",
-        {snapshot_plan.fills_slots: lambda chosen, safe, committed: False},
+        {snapshot_plan.fills_slots: lambda chosen, safe, committed, slots: False},
         88,
     ),
     "to_refill": Mutation(

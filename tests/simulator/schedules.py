@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from taskgraph.protocol.failover import DECIDERS
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS, SLOTS
 from tests.simulator.errors import Raising, with_errors
 from tests.simulator.replicas import with_replicas
 
@@ -115,6 +116,7 @@ class Schedule:
     flips_at: int = -1
     """The tasks with a replicated object, and the boundary from which one replica is wrong."""
     raising: Raising | None = None
+    slots: int = SLOTS
     faults: tuple[Fault, ...] = field(default=())
 
     @property
@@ -142,6 +144,7 @@ class Schedule:
             f"{'' if self.differing is None else f', shared state that differs in tasks {sorted(self.differing)}'}"
             f"{f', replicas in tasks {self.replicated}, wrong from {self.flips_at}' if self.replicated else ''}"
             f"{f', {self.raising}' if self.raising else ''}"
+            f"{'' if self.slots == SLOTS else f', {self.slots} slots'}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -169,6 +172,8 @@ def schedule(seed: int) -> Schedule:
     plan = _sharing(plan) if seed % 40 in _SHARING else plan
     plan = with_replicas(plan) if seed // 40 % 8 == 7 else plan
     plan = with_errors(plan) if seed // 40 % 16 in (9, 15) and plan.placement != "steps" else plan
+    if seed // 40 % 16 == 11 or seed // 640 % 10 == 5:
+        plan = replace(plan, slots=FEW_SLOTS)
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)

@@ -95,7 +95,7 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
     worker._execute(orders)
     sent.messages.clear()
     worker._inbox.is_computing = True
-    worker._on_copy(0, encode_copy(WHOLE, CommitPoint(generation=0, safe=2, committed_called=2)))
+    worker._on_copy(0, encode_copy(WHOLE, CommitPoint(generation=0, safe=2, committed_called=2)).frames())
     assert snapshots.done == [("record", 2), ("store", SnapshotId(0, 4, 0), [b"the bytes"])]
     assert sent.messages == [(0, Topic.ACK)]
 
@@ -103,14 +103,16 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
 def test_a_copy_arrives_as_what_it_was_sent_as():
     known = CommitPoint(3, 1, 1, 40, 0)
     head = WHOLE.head._replace(note=note(2, 7), base=Base(3, 0, 5))
-    arrived = decode_copy([np.frombuffer(frame, "u1") for frame in encode_copy(Delta(head, WHOLE.frames), known)])
+    arrived = decode_copy(
+        [np.frombuffer(frame, "u1") for frame in encode_copy(Delta(head, WHOLE.frames), known).frames()]
+    )
     assert arrived[:4] == (SnapshotId(0, 4, 0, 7), SnapshotId(0, 3, 0), known, head)
     assert bytes(arrived.blocks[0]) == b"the bytes"
 
 
 @given(st.data())
 def test_a_copy_that_was_damaged_or_forged_is_never_taken_for_one(data):
-    lead = bytearray(encode_copy(WHOLE, CommitPoint())[0])
+    lead = bytearray(encode_copy(WHOLE, CommitPoint()).lead)
     if data.draw(st.booleans()):
         lead[data.draw(st.integers(KNOWN_BYTES, len(lead) - 1))] ^= data.draw(st.integers(1, 255))
     else:

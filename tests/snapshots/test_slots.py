@@ -20,11 +20,14 @@ from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph._native.slots import SlotTable
 from taskgraph.errors import UsageError
+from taskgraph.protocol.inventory import CommitPoint
 from taskgraph.snapshots import slot_pool
+from taskgraph.snapshots.copies import encode_copy
 from taskgraph.snapshots.slot_delta import DeltaHead, WrittenSnapshot, send_held
 from taskgraph.snapshots.slot_file import Form, StoredSnapshot
 from taskgraph.snapshots.slots import Refusal, SlotDir, owner_word
 from taskgraph.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.spelling import size
 from taskgraph.system.processes import Process
 
 BLOCK = 1024
@@ -473,8 +476,9 @@ def test_changes_in_very_many_places_are_gathered_into_one_frame(shared):
     host.w[:: 2 * 128] = 1
     delta = primary.write(1, 0, host.parts).delta()
     assert len(delta.head.runs) == 150
-    assert len(delta.frames) == 1
-    assert other.slots.verify(carry(delta, backup)) is None
+    _, *frames = encode_copy(delta, CommitPoint()).frames()
+    assert len(frames) == 1
+    assert other.slots.verify(carry(delta._replace(frames=frames), backup)) is None
 
 
 def test_without_the_base_the_whole_is_asked_for(host, other):
@@ -662,7 +666,8 @@ def test_slots_are_allocated_when_the_holder_is_made(host):
 
 def test_after_a_failure_slots_are_allocated_when_they_are_written_to(host):
     """Zeroing them takes longer than all else of a recovery, and nobody goes on before everybody can."""
-    snapshots = SnapshotWriter(host.slots, 0, host.form, block=BLOCK, at_once=False)
+    snapshots = SnapshotWriter(host.slots, 0, host.form, block=BLOCK, reserves=False)
+    snapshots.pool.reserve(3, at_once=False)
     assert host.files() == ["table"]
     for boundary in range(3):
         assert not isinstance(snapshots.write(boundary, 0, host.parts), Refusal)
@@ -699,8 +704,8 @@ def test_memory_that_a_slot_has_outgrown_is_used_again_or_returned(host):
 
 def test_where_there_is_no_room_for_them_all_that_is_an_error_before_they_are_needed(host, monkeypatch):
     monkeypatch.setattr(slot_pool, "free_bytes", lambda directory: 3 * host_size(host) - 1)
-    with pytest.raises(UsageError, match=rf"needs {host_size(host)} bytes, .* \(3 such slots are needed\)"):
-        SnapshotWriter(host.slots, 0, host.form, block=BLOCK, at_once=False)
+    with pytest.raises(UsageError, match=rf"{size(3 * host_size(host))} more are needed \(for 3 snapshots of task 0\)"):
+        SnapshotWriter(host.slots, 0, host.form, block=BLOCK, reserves=False).pool.reserve(3, at_once=False)
 
 
 def test_a_full_host_is_an_error_that_names_both_sizes_and_leaves_nothing(host, monkeypatch):
@@ -715,7 +720,7 @@ def test_a_full_host_is_an_error_that_names_both_sizes_and_leaves_nothing(host, 
     monkeypatch.setattr(os, "posix_fallocate", fill_up)
     host.w = np.zeros(5000)
     host.form = Form.of({"w": host.w, "text": None})
-    with pytest.raises(UsageError, match=r"needs \d+ bytes, but .* has only \d+ left .*--shm-size="):
+    with pytest.raises(UsageError, match=r"64 KiB more are needed .*, but .* has only .* left.*--shm-size="):
         host.snapshots()
     assert host.slots.table.others(0) == []
     monkeypatch.undo()

@@ -93,6 +93,10 @@ class Control:
         """Return True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
         return False
 
+    def unwritten_checkpoint(self) -> Epoch | None:
+        """Return the boundary whose checkpoint files this rank has yet to write, or None."""
+        return None
+
     def ask_move(self, generation: Generation, reason: Reason) -> None:
         """Ask for a new generation. This one goes on until the request, or a failure, aborts it."""
         if isinstance(reason, Disagreement):  # the job cannot go on without going back

@@ -14,11 +14,16 @@ from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import messages as do
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.fast_member import FastMember
+from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import Copy, RankActions, Topic
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS
 from taskgraph.record.activity import counts_as
-from taskgraph.snapshots.copies import ArrivedCopy, are_pieces, decode_copy
+from taskgraph.snapshots.copies import ArrivedCopy, OutgoingCopy, are_pieces, decode_copy, decode_lead
+from taskgraph.snapshots.long_copies import LONG_BYTES, LongCopies, in_messages
 from taskgraph.snapshots.replicas import Replicas
+from taskgraph.snapshots.slot_delta import DeltaHead
 from taskgraph.snapshots.snapshot_interface import NoSnapshots, SnapshotStore
+from taskgraph.snapshots.snapshot_writer import Landing
 from taskgraph.system.transport import Transport
 
 
@@ -33,6 +38,8 @@ class Copying:
         The copies that consecutive actions send. Those for one rank leave as one message.
     shared
         The copies of this generation that wait for pieces of shared state.
+    long
+        The long copies that are on their way to this rank.
     """
 
     def __init__(
@@ -49,6 +56,7 @@ class Copying:
         self.committer = snapshots.committer(transport, inbox.queue)
         self.outbox: dict[Rank, list[list[Any]]] = {}
         self.shared = SharedCopies(member, snapshots, transport)
+        self.long = LongCopies(self._begin_copy)
         self._awaits_copies = False
         """Whether the copies in `outbox` have to arrive before this rank reports its epoch."""
         self._arrived: ArrivedCopy | None = None
@@ -60,7 +68,8 @@ class Copying:
         self.shared = SharedCopies(self._member, self._snapshots, self._transport)
 
     def interrupted(self) -> None:
-        """Drop the copies that have not left, as the generation is over."""
+        """Drop the copies that have not left or arrived, as the generation is over."""
+        self.long.give_up()
         self.outbox.clear()
         self._awaits_copies = False
 
@@ -119,13 +128,23 @@ class Copying:
 
     @counts_as("saving")
     def replicate(self, action: do.Replicate) -> None:
-        """Put the copy of a snapshot into the outbox."""
+        """Put the copy of a snapshot into the outbox. The blocks of a long one leave at once."""
         trace.reached("replicate.begin")
         began = time.monotonic()
-        frames = self._snapshots.copy_frames(action)
-        if frames is not None:
-            self.outbox.setdefault(action.to, []).append(frames)
+        copy = self._snapshots.copy_of(action)
+        if copy is not None:
+            if self._member.plan.slots == FEW_SLOTS and sum(map(len, copy.blocks)) > LONG_BYTES:
+                copy = self._send_blocks(action.to, copy)
+            self.outbox.setdefault(action.to, []).append(copy.frames())
         self._saving_s += time.monotonic() - began
+
+    def _send_blocks(self, backup: Rank, copy: OutgoingCopy) -> OutgoingCopy:
+        """Send the first two parts of a long copy (`taskgraph.snapshots.long_copies`), and return the last."""
+        assert self._transport is not None
+        self._transport.send_control(backup, Topic.COPY_AHEAD, 0, copy.lead)
+        for frames in in_messages(copy.blocks):
+            self._transport.send_blocks(backup, frames)
+        return copy._replace(blocks=())
 
     @counts_as("saving")
     def empty_outbox(self) -> None:
@@ -154,6 +173,16 @@ class Copying:
 
     # ---- as a backup ----
 
+    def expect(self, source: Rank, lead: bytes) -> None:
+        """Handle the header of a long copy, whose blocks follow."""
+        commit_point, head = decode_lead(lead)
+        self.long.announce(source, head)
+        self._inbox.handle(self._member.copy_announced, commit_point)
+
+    def _begin_copy(self, head: DeltaHead) -> Landing | None:
+        # Until this rank has prepared its backups, it may still release their slots.
+        return None if self._member.phase is RankPhase.RESTORING else self._snapshots.begin_copy(head)
+
     @counts_as("saving")
     def receive(self, source: Rank, frames: list[Any]) -> None:
         """Handle a message with copies, or with pieces of shared state. The transport calls this while it waits."""
@@ -168,6 +197,8 @@ class Copying:
         if len(copies) > 1 and self.committer is not None:
             del copies[: self.committer.receive_copies(source, copies)]
         for copy in map(decode_copy, copies):
+            if (long := self.long.arrived(source, copy.head)) is not None:
+                copy = copy._replace(blocks=long[0], landing=long[1])
             # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
             # nothing in the member, so it can be stored during the wait.
             if self._inbox.is_committing and not self._inbox.queue and self._member.takes_at_once(copy.commit_point):
@@ -195,10 +226,14 @@ class Copying:
         return bool(self._inbox.queue)
 
     def _accept_copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
-        self._arrived = copy
-        return self._member.copy_arrived(
+        actions = self._member.copy_arrived(
             source, copy.snapshot, copy.base, copy.commit_point, self._snapshots.held_of(copy.snapshot.task)
         )
+        if any(isinstance(action, do.Store) for action in actions):
+            self._arrived = copy
+        elif copy.landing is not None:
+            copy.landing.give_up()
+        return actions
 
     @counts_as("saving")
     def store(self, action: do.Store) -> None:
@@ -211,6 +246,8 @@ class Copying:
         trace.reached("replicate.arrived")
         began = time.monotonic()
         is_stored = self._snapshots.store(arrived)
+        if arrived.landing is not None:
+            arrived.landing.give_up()  # unless it is complete
         self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
         if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
             self._saving_s += time.monotonic() - began

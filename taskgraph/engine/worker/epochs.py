@@ -94,7 +94,7 @@ class Epochs:
         self._pacer: Pacer | None = None
         if config.snapshot_grid is None:
             is_wanted = self._wants_snapshot if config.balance else control.wants_snapshot
-            self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted)
+            self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, control.unwritten_checkpoint)
         self._saves_always = config.snapshot_grid == 1
         self._waiting_s = 0.0
         self._balance = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import monotonic
 
 from taskgraph.config import Config
@@ -11,11 +11,18 @@ from taskgraph.engine.worker.job_warnings import report_pace
 from taskgraph.ids import Epoch
 from taskgraph.protocol.member import Member
 from taskgraph.protocol.pacing import CALLS_BYTES, CALLS_WAIT_S, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
-from taskgraph.protocol.snapshot_plan import Vote
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS, Vote
+from taskgraph.snapshots.replica import Replica
 from taskgraph.snapshots.replicas import Replicas
 
 # Looking up a member of an enumeration takes as long as the rest of a vote.
 _PAYS, _LATER, _WANTED, _TOO_SOON, _NEEDED = map(int, Vote)
+
+
+def saves_each_epoch(config: Config, primaries: Iterable[Replica]) -> bool:
+    """Return True if some tasks need a snapshot after each epoch, because they override ``committed``."""
+    is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
+    return not is_pace_given and any(replica.overrides_committed for replica in primaries)
 
 
 class Pacer:
@@ -27,6 +34,8 @@ class Pacer:
         Returns how long this rank has spent on snapshots and their copies, since it began.
     is_wanted
         Returns True if a checkpoint or a stop needs a snapshot of a boundary.
+    unwritten
+        Returns the boundary whose checkpoint files this rank has yet to write, or None.
     """
 
     def __init__(
@@ -36,7 +45,9 @@ class Pacer:
         replicas: Replicas,
         spent_s: Callable[[], float],
         is_wanted: Callable[[Epoch], bool],
+        unwritten: Callable[[], Epoch | None] = lambda: None,
     ) -> None:
+        self._unwritten, self._held_since = unwritten, math.inf
         self._config = config
         self._member, self._replicas = member, replicas
         self._spent_s, self._is_wanted = spent_s, is_wanted
@@ -71,8 +82,7 @@ class Pacer:
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
         self._is_small = self._is_small and not (config.lookahead or config.log)
-        is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
-        if not is_pace_given and any(replica.overrides_committed for replica in primaries):
+        if saves_each_epoch(config, primaries):
             self._always = _NEEDED
         else:
             self._always = _PAYS if self._is_small and config.max_lost_s is None else None
@@ -119,9 +129,18 @@ class Pacer:
             self._pays_at = -math.inf
         if boundary_at < self._allows_calls_at:
             return _TOO_SOON
-        if boundary_at >= self._wanted_at:
-            return _WANTED
-        return _PAYS if pays else _LATER
+        vote = _WANTED if boundary_at >= self._wanted_at else _PAYS if pays else _LATER
+        return _TOO_SOON if self._waits_for_checkpoint(now) else vote
+
+    def _waits_for_checkpoint(self, now: float) -> bool:
+        """Return True while a checkpoint holds the slot that the next snapshot needs, for a limited time."""
+        unwritten = self._unwritten()
+        plan = None if unwritten is None else self._member.plan
+        if unwritten is None or plan is None or plan.slots != FEW_SLOTS or plan.chosen[-1] <= unwritten:
+            self._held_since = math.inf
+            return False
+        self._held_since = min(self._held_since, now)
+        return now - self._held_since < self._config.checkpoint_timeout_s
 
     def _begin_pace(self, now: float) -> GraphPace:
         assert self._limit is not None

@@ -17,6 +17,7 @@ from taskgraph import trace
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.engine.worker import census
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds
 from taskgraph.engine.worker.control import Control
@@ -40,7 +41,7 @@ from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
 from taskgraph.protocol.reasons import Disagreement
 from taskgraph.protocol.rollback import Rollbacks
-from taskgraph.protocol.snapshot_plan import SnapshotPlan
+from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.log import RankLog
@@ -117,7 +118,7 @@ class Worker:
         self._runner = EpochRunner(codec) if definition.user_tasks is None else GraphRunner(codec)
         self._transport: Transport | None = None
         if connect is not None:
-            handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost)
+            handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost, self._on_blocks)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
             self._transport.streams_copies = not config.needs.may_call_mpi and self._transport.moves_in_background
@@ -146,6 +147,8 @@ class Worker:
         self._definition = definition
         self._results = ResultExchange(rank, codec, self._transport, only_main=config.results == "main")
         self._awaits_results = False
+        room = None if definition.user_tasks is None else snapshots.room
+        self._census = census.Census(config, rank, self._transport, room)
         self._inbox = Inbox(self._execute)
         copying = self._copying = Copying(
             self._member, self._replicas, snapshots, self._transport, self._messenger, self._inbox
@@ -379,6 +382,7 @@ class Worker:
             self._delays.adopt(way)
         self._results.adopt(decision)
         self._copying.adopt()
+        self._census.adopt(decision)
         self._awaits_results = False
 
         # Results of `exit` outlive a recovery, and the new neighbors in the tree may not have them.
@@ -457,7 +461,8 @@ class Worker:
         if calls_init and self._member.generation:
             self._control.restoring(self._decision)
         self._errors.restoring()
-        committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots)
+        committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots, self._agree_on_level)
+        self._snapshots.reserve(self._census.level)
         if calls_init:
             self._copying.describe_tasks(self._decision)
 
@@ -470,9 +475,13 @@ class Worker:
         self._control.resumed(self._decision)
         if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)
-        actions = self._member.restored(committed_called, self._replicas.replicated.in_use)
+        actions = self._member.restored(committed_called, self._replicas.replicated.in_use, self._census.level.slots)
         self._listen()
         return actions
+
+    def _agree_on_level(self) -> bool:
+        """Agree with the other ranks on how snapshots are kept. Return True if the state is large."""
+        return self._census.agree(self._replicas.primaries).slots < SLOTS
 
     def _dispute(self, action: do.Dispute) -> None:
         if action.is_repeated:
@@ -556,6 +565,12 @@ class Worker:
             # Always queued: passing them on may wait, and this is called within a wait.
             self._inbox.queue.append((self._on_results, ()))
             return
+        if kind in census.TOPICS:
+            self._census.receive(source, kind, data)
+            return
+        if kind is Topic.COPY_AHEAD:
+            self._copying.expect(source, data)
+            return
         if kind is Topic.DESCRIPTIONS:
             self._snapshots.keep_descriptions(data)
             return
@@ -576,7 +591,12 @@ class Worker:
             return
         if kind is Topic.FENCED:
             self._control.fenced(source)
+        if kind is Topic.LEAVE and self._census.is_waiting:  # a rank that has lost etcd would wait forever
+            self._execute(self._member.receive(source, kind, data))
         self._inbox.handle(self._member.receive, source, kind, data)
+
+    def _on_blocks(self, source: Rank) -> list[Any] | None:
+        return self._copying.long.next_blocks(source)
 
     def _on_copy(self, source: Rank, frames: list[Any]) -> None:
         self._copying.receive(source, frames)

@@ -1,0 +1,104 @@
+"""A ring of tasks with large arrays, of which each epoch changes every block. It prints a digest of each task.
+
+python large_graph.py plain|graph TASKS MIB EPOCHS
+
+`plain` computes the same with NumPy alone. These variables change the graph:
+
+PAUSE       seconds that each epoch sleeps
+CALLS       a file to which task 0 appends each epoch, through ``on_commit``
+SHUTDOWN    the job has no ``epochs=``, and task 0 ends it
+RETURNS     ``exit`` returns the array, and not its digest
+STOP        the epoch in which task 0 sends SIGUSR1 to its process
+MEMORY      ``exit`` prints the memory of its host, in units of a task's state
+"""
+
+import glob
+import os
+import signal
+import socket
+import sys
+import time
+
+import numpy as np
+import xxhash
+
+import taskgraph as tg
+from taskgraph.system.memory import private_memory
+
+WAY, (TASKS, MIB, EPOCHS) = sys.argv[1], map(int, sys.argv[2:5])
+OPTIONS = os.environ
+
+
+def initial(task):
+    return np.arange(task, task + (MIB << 17), dtype=float)
+
+
+def advance(u, left):
+    u *= 0.75
+    u += left
+
+
+def digest(u):
+    return xxhash.xxh3_64_hexdigest(u)
+
+
+def say(text):
+    os.write(1, f"{text}\n".encode())
+
+
+def append(epoch):
+    with open(OPTIONS["CALLS"], "a") as file:
+        print(epoch, file=file)
+
+
+class Part(tg.Task):
+    def init(self, framework):
+        self.id = framework.task_id
+        self.u = framework.protect("u", initial(self.id))
+        say(f"init {self.id} on {socket.gethostname()}")
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.send, outs=ctx.outbound([(self.id + 1) % TASKS], "edge"))
+        ctx.compose(self.step, ins=ctx.inbound([(self.id - 1) % TASKS], "edge"))
+
+    def send(self, ins, outs):
+        outs[0].put(float(self.u[-1]))
+
+    def step(self, ins, outs):
+        advance(self.u, ins[0].get())
+        time.sleep(float(OPTIONS.get("PAUSE", 0)))
+        if self.id == 0:
+            self.lead(self.ctx.epoch)
+
+    def lead(self, epoch):
+        say(f"epoch {epoch}")
+        if "CALLS" in OPTIONS:
+            self.ctx.on_commit(append, epoch)
+        if "SHUTDOWN" in OPTIONS and epoch + 1 == EPOCHS:
+            self.ctx.shutdown()
+        if OPTIONS.get("STOP") == str(epoch):
+            os.kill(os.getpid(), signal.SIGUSR1)
+
+    def exit(self):
+        if "MEMORY" in OPTIONS:
+            files = glob.glob(f"{OPTIONS['TASKGRAPH_DIRECTORY']}/*/large-*-{self.id}/slots/slots-*")
+            shared = sum(512 * os.stat(name).st_blocks for name in files)
+            say(f"memory {self.id} {(private_memory() - before) / self.u.nbytes} {shared / self.u.nbytes}")
+        return self.u if "RETURNS" in OPTIONS else digest(self.u)
+
+
+if WAY == "plain":
+    states = [initial(task) for task in range(TASKS)]
+    for _ in range(EPOCHS):
+        last = [float(u[-1]) for u in states]
+        for task, u in enumerate(states):
+            advance(u, last[task - 1])
+    say(f"result {' '.join(map(digest, states))}")
+else:
+    job = tg.Job("large", num_tasks=TASKS, epochs=None if "SHUTDOWN" in OPTIONS else EPOCHS)
+    job.set_task_builder(lambda task_id: Part())
+    before = private_memory()
+    status = job.start()
+    if job.is_main:
+        say(f"result {' '.join(map(digest, job.results) if 'RETURNS' in OPTIONS else job.results)}")
+    sys.exit(status)
